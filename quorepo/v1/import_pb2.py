@@ -27,7 +27,7 @@ from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/import.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"\xce\x01\n!CreateRepositoryFromBundleRequest\x12\x46\n\x06header\x18\x01 \x01(\x0b\x32\x34.quorepo.v1.CreateRepositoryFromBundleRequest.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x1a*\n\x06Header\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\tB\x06\n\x04part\"Z\n\"CreateRepositoryFromBundleResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\x87\x01\n\x17ImportRepositoryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x15\n\rauthorization\x18\x04 \x01(\t\x12&\n\x03lfs\x18\x05 \x01(\x0e\x32\x19.quorepo.v1.LfsImportMode\"B\n\tLfsImport\x12\r\n\x05\x66iles\x18\x01 \x01(\x04\x12\x15\n\rfiles_missing\x18\x02 \x01(\x04\x12\x0f\n\x07warning\x18\x03 \x01(\t\"w\n\x18ImportRepositoryResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\x84\x04\n\x14LongRunningOperation\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x35\n\x05state\x18\x02 \x01(\x0e\x32&.quorepo.v1.LongRunningOperation.State\x12\r\n\x05phase\x18\x03 \x01(\t\x12\x12\n\nbytes_done\x18\x04 \x01(\x04\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x15\n\rerror_message\x18\x06 \x01(\t\x12\x0c\n\x04path\x18\x07 \x01(\t\x12&\n\x08revision\x18\x08 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12.\n\nstart_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07objects\x18\x0b \x01(\x04\x12\x12\n\nrequest_id\x18\x0c \x01(\t\x12\"\n\x03lfs\x18\r \x01(\x0b\x32\x15.quorepo.v1.LfsImport\x12\x10\n\x08warnings\x18\x0e \x03(\t\"h\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n\rSTATE_RUNNING\x10\x01\x12\x0e\n\nSTATE_DONE\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x13\n\x0fSTATE_CANCELLED\x10\x04\"#\n\x13GetOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"s\n\x14GetOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\">\n\x15ListOperationsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"g\n\x16ListOperationsResponse\x12\x34\n\noperations\x18\x01 \x03(\x0b\x32 .quorepo.v1.LongRunningOperation\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"7\n\x14WaitOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\ttimeout_s\x18\x02 \x01(\x01\"t\n\x15WaitOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"&\n\x16\x43\x61ncelOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"v\n\x17\x43\x61ncelOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision*g\n\rLfsImportMode\x12\x1f\n\x1bLFS_IMPORT_MODE_UNSPECIFIED\x10\x00\x12\x1b\n\x17LFS_IMPORT_MODE_REQUIRE\x10\x01\x12\x18\n\x14LFS_IMPORT_MODE_SKIP\x10\x02\x32\xaf\x05\n\rImportService\x12\x93\x01\n\x1a\x43reateRepositoryFromBundle\x12-.quorepo.v1.CreateRepositoryFromBundleRequest\x1a..quorepo.v1.CreateRepositoryFromBundleResponse\"\x14\x90\x02\x02\xe2\x84\x1c\r\x08\x02\x10\x00\x18\x90\x1c\x42\x04path(\x01\x12p\n\x10ImportRepository\x12#.quorepo.v1.ImportRepositoryRequest\x1a$.quorepo.v1.ImportRepositoryResponse\"\x11\x90\x02\x02\xe2\x84\x1c\n\x08\x02\x10\x01\x42\x04path\x12`\n\x0cGetOperation\x12\x1f.quorepo.v1.GetOperationRequest\x1a .quorepo.v1.GetOperationResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x18\x1e\x12\x64\n\x0eListOperations\x12!.quorepo.v1.ListOperationsRequest\x1a\".quorepo.v1.ListOperationsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x63\n\rWaitOperation\x12 .quorepo.v1.WaitOperationRequest\x1a!.quorepo.v1.WaitOperationResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x18\x1e\x12i\n\x0f\x43\x61ncelOperation\x12\".quorepo.v1.CancelOperationRequest\x1a#.quorepo.v1.CancelOperationResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18\x1e\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/import.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"\xef\x01\n!CreateRepositoryFromBundleRequest\x12\x46\n\x06header\x18\x01 \x01(\x0b\x32\x34.quorepo.v1.CreateRepositoryFromBundleRequest.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x1aK\n\x06Header\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x1f\n\x11\x61llow_missing_lfs\x18\x03 \x01(\x08\x42\x04\xe8\x84\x1c\x11\x42\x06\n\x04part\"Z\n\"CreateRepositoryFromBundleResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\x87\x01\n\x17ImportRepositoryRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0b\n\x03url\x18\x03 \x01(\t\x12\x15\n\rauthorization\x18\x04 \x01(\t\x12&\n\x03lfs\x18\x05 \x01(\x0e\x32\x19.quorepo.v1.LfsImportMode\"B\n\tLfsImport\x12\r\n\x05\x66iles\x18\x01 \x01(\x04\x12\x15\n\rfiles_missing\x18\x02 \x01(\x04\x12\x0f\n\x07warning\x18\x03 \x01(\t\"w\n\x18ImportRepositoryResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\x84\x04\n\x14LongRunningOperation\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x35\n\x05state\x18\x02 \x01(\x0e\x32&.quorepo.v1.LongRunningOperation.State\x12\r\n\x05phase\x18\x03 \x01(\t\x12\x12\n\nbytes_done\x18\x04 \x01(\x04\x12\x14\n\x0c\x65rror_reason\x18\x05 \x01(\t\x12\x15\n\rerror_message\x18\x06 \x01(\t\x12\x0c\n\x04path\x18\x07 \x01(\t\x12&\n\x08revision\x18\x08 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12.\n\nstart_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07objects\x18\x0b \x01(\x04\x12\x12\n\nrequest_id\x18\x0c \x01(\t\x12\"\n\x03lfs\x18\r \x01(\x0b\x32\x15.quorepo.v1.LfsImport\x12\x10\n\x08warnings\x18\x0e \x03(\t\"h\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n\rSTATE_RUNNING\x10\x01\x12\x0e\n\nSTATE_DONE\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x13\n\x0fSTATE_CANCELLED\x10\x04\"#\n\x13GetOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"s\n\x14GetOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\">\n\x15ListOperationsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"g\n\x16ListOperationsResponse\x12\x34\n\noperations\x18\x01 \x03(\x0b\x32 .quorepo.v1.LongRunningOperation\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"7\n\x14WaitOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\ttimeout_s\x18\x02 \x01(\x01\"t\n\x15WaitOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\"&\n\x16\x43\x61ncelOperationRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"v\n\x17\x43\x61ncelOperationResponse\x12\x33\n\toperation\x18\x01 \x01(\x0b\x32 .quorepo.v1.LongRunningOperation\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision*\x80\x01\n\rLfsImportMode\x12\x1f\n\x1bLFS_IMPORT_MODE_UNSPECIFIED\x10\x00\x12\x1b\n\x17LFS_IMPORT_MODE_REQUIRE\x10\x01\x12\x18\n\x14LFS_IMPORT_MODE_SKIP\x10\x02\x12\x17\n\x13LFS_IMPORT_MODE_TRY\x10\x03\x32\xaf\x05\n\rImportService\x12\x93\x01\n\x1a\x43reateRepositoryFromBundle\x12-.quorepo.v1.CreateRepositoryFromBundleRequest\x1a..quorepo.v1.CreateRepositoryFromBundleResponse\"\x14\x90\x02\x02\xe2\x84\x1c\r\x08\x02\x10\x00\x18\x90\x1c\x42\x04path(\x01\x12p\n\x10ImportRepository\x12#.quorepo.v1.ImportRepositoryRequest\x1a$.quorepo.v1.ImportRepositoryResponse\"\x11\x90\x02\x02\xe2\x84\x1c\n\x08\x02\x10\x01\x42\x04path\x12`\n\x0cGetOperation\x12\x1f.quorepo.v1.GetOperationRequest\x1a .quorepo.v1.GetOperationResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x18\x1e\x12\x64\n\x0eListOperations\x12!.quorepo.v1.ListOperationsRequest\x1a\".quorepo.v1.ListOperationsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x63\n\rWaitOperation\x12 .quorepo.v1.WaitOperationRequest\x1a!.quorepo.v1.WaitOperationResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x18\x1e\x12i\n\x0f\x43\x61ncelOperation\x12\".quorepo.v1.CancelOperationRequest\x1a#.quorepo.v1.CancelOperationResponse\"\r\x90\x02\x02\xe2\x84\x1c\x06\x08\x03\x10\x00\x18\x1e\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.import_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST_HEADER'].fields_by_name['allow_missing_lfs']._loaded_options = None
+  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST_HEADER'].fields_by_name['allow_missing_lfs']._serialized_options = b'\350\204\034\021'
   _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST'].fields_by_name['chunk']._loaded_options = None
   _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
   _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST'].fields_by_name['sha256']._loaded_options = None
@@ -51,40 +53,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_IMPORTSERVICE'].methods_by_name['WaitOperation']._serialized_options = b'\220\002\001\342\204\034\006\010\001\020\000\030\036'
   _globals['_IMPORTSERVICE'].methods_by_name['CancelOperation']._loaded_options = None
   _globals['_IMPORTSERVICE'].methods_by_name['CancelOperation']._serialized_options = b'\220\002\002\342\204\034\006\010\003\020\000\030\036'
-  _globals['_LFSIMPORTMODE']._serialized_start=1928
-  _globals['_LFSIMPORTMODE']._serialized_end=2031
+  _globals['_LFSIMPORTMODE']._serialized_start=1962
+  _globals['_LFSIMPORTMODE']._serialized_end=2090
   _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST']._serialized_start=124
-  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST']._serialized_end=330
+  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST']._serialized_end=363
   _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST_HEADER']._serialized_start=280
-  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST_HEADER']._serialized_end=322
-  _globals['_CREATEREPOSITORYFROMBUNDLERESPONSE']._serialized_start=332
-  _globals['_CREATEREPOSITORYFROMBUNDLERESPONSE']._serialized_end=422
-  _globals['_IMPORTREPOSITORYREQUEST']._serialized_start=425
-  _globals['_IMPORTREPOSITORYREQUEST']._serialized_end=560
-  _globals['_LFSIMPORT']._serialized_start=562
-  _globals['_LFSIMPORT']._serialized_end=628
-  _globals['_IMPORTREPOSITORYRESPONSE']._serialized_start=630
-  _globals['_IMPORTREPOSITORYRESPONSE']._serialized_end=749
-  _globals['_LONGRUNNINGOPERATION']._serialized_start=752
-  _globals['_LONGRUNNINGOPERATION']._serialized_end=1268
-  _globals['_LONGRUNNINGOPERATION_STATE']._serialized_start=1164
-  _globals['_LONGRUNNINGOPERATION_STATE']._serialized_end=1268
-  _globals['_GETOPERATIONREQUEST']._serialized_start=1270
-  _globals['_GETOPERATIONREQUEST']._serialized_end=1305
-  _globals['_GETOPERATIONRESPONSE']._serialized_start=1307
-  _globals['_GETOPERATIONRESPONSE']._serialized_end=1422
-  _globals['_LISTOPERATIONSREQUEST']._serialized_start=1424
-  _globals['_LISTOPERATIONSREQUEST']._serialized_end=1486
-  _globals['_LISTOPERATIONSRESPONSE']._serialized_start=1488
-  _globals['_LISTOPERATIONSRESPONSE']._serialized_end=1591
-  _globals['_WAITOPERATIONREQUEST']._serialized_start=1593
-  _globals['_WAITOPERATIONREQUEST']._serialized_end=1648
-  _globals['_WAITOPERATIONRESPONSE']._serialized_start=1650
-  _globals['_WAITOPERATIONRESPONSE']._serialized_end=1766
-  _globals['_CANCELOPERATIONREQUEST']._serialized_start=1768
-  _globals['_CANCELOPERATIONREQUEST']._serialized_end=1806
-  _globals['_CANCELOPERATIONRESPONSE']._serialized_start=1808
-  _globals['_CANCELOPERATIONRESPONSE']._serialized_end=1926
-  _globals['_IMPORTSERVICE']._serialized_start=2034
-  _globals['_IMPORTSERVICE']._serialized_end=2721
+  _globals['_CREATEREPOSITORYFROMBUNDLEREQUEST_HEADER']._serialized_end=355
+  _globals['_CREATEREPOSITORYFROMBUNDLERESPONSE']._serialized_start=365
+  _globals['_CREATEREPOSITORYFROMBUNDLERESPONSE']._serialized_end=455
+  _globals['_IMPORTREPOSITORYREQUEST']._serialized_start=458
+  _globals['_IMPORTREPOSITORYREQUEST']._serialized_end=593
+  _globals['_LFSIMPORT']._serialized_start=595
+  _globals['_LFSIMPORT']._serialized_end=661
+  _globals['_IMPORTREPOSITORYRESPONSE']._serialized_start=663
+  _globals['_IMPORTREPOSITORYRESPONSE']._serialized_end=782
+  _globals['_LONGRUNNINGOPERATION']._serialized_start=785
+  _globals['_LONGRUNNINGOPERATION']._serialized_end=1301
+  _globals['_LONGRUNNINGOPERATION_STATE']._serialized_start=1197
+  _globals['_LONGRUNNINGOPERATION_STATE']._serialized_end=1301
+  _globals['_GETOPERATIONREQUEST']._serialized_start=1303
+  _globals['_GETOPERATIONREQUEST']._serialized_end=1338
+  _globals['_GETOPERATIONRESPONSE']._serialized_start=1340
+  _globals['_GETOPERATIONRESPONSE']._serialized_end=1455
+  _globals['_LISTOPERATIONSREQUEST']._serialized_start=1457
+  _globals['_LISTOPERATIONSREQUEST']._serialized_end=1519
+  _globals['_LISTOPERATIONSRESPONSE']._serialized_start=1521
+  _globals['_LISTOPERATIONSRESPONSE']._serialized_end=1624
+  _globals['_WAITOPERATIONREQUEST']._serialized_start=1626
+  _globals['_WAITOPERATIONREQUEST']._serialized_end=1681
+  _globals['_WAITOPERATIONRESPONSE']._serialized_start=1683
+  _globals['_WAITOPERATIONRESPONSE']._serialized_end=1799
+  _globals['_CANCELOPERATIONREQUEST']._serialized_start=1801
+  _globals['_CANCELOPERATIONREQUEST']._serialized_end=1839
+  _globals['_CANCELOPERATIONRESPONSE']._serialized_start=1841
+  _globals['_CANCELOPERATIONRESPONSE']._serialized_end=1959
+  _globals['_IMPORTSERVICE']._serialized_start=2093
+  _globals['_IMPORTSERVICE']._serialized_end=2780
 # @@protoc_insertion_point(module_scope)

@@ -80,7 +80,7 @@ class ImportServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ImportRepository(self, request, context):
-        """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+        """Creates a repository, in the background, from the branches, tags and notes of another git server (HTTP or
         HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
         with all these refs or not at all, even if that node fails. A retry with the same request id starts
         nothing while the import runs or after it succeeded; after a failure it tries again.

@@ -38,7 +38,7 @@ class ImportServiceStub:
     ALREADY_EXISTS when the path has a repository, unless this same request created it.
     """
     ImportRepository: _grpc.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]
-    """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+    """Creates a repository, in the background, from the branches, tags and notes of another git server (HTTP or
     HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
     with all these refs or not at all, even if that node fails. A retry with the same request id starts
     nothing while the import runs or after it succeeded; after a failure it tries again.
@@ -72,7 +72,7 @@ class ImportServiceAsyncStub(ImportServiceStub):
     ALREADY_EXISTS when the path has a repository, unless this same request created it.
     """
     ImportRepository: _aio.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]  # type: ignore[assignment]
-    """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+    """Creates a repository, in the background, from the branches, tags and notes of another git server (HTTP or
     HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
     with all these refs or not at all, even if that node fails. A retry with the same request id starts
     nothing while the import runs or after it succeeded; after a failure it tries again.
@@ -115,7 +115,7 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.ImportRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.ImportRepositoryResponse, _abc.Awaitable[_import_pb2.ImportRepositoryResponse]]:
-        """Creates a repository, in the background, from the branches and tags of another git server (HTTP or
+        """Creates a repository, in the background, from the branches, tags and notes of another git server (HTTP or
         HTTPS), with their Git LFS files. It runs on the node that receives the call; the repository is created
         with all these refs or not at all, even if that node fails. A retry with the same request id starts
         nothing while the import runs or after it succeeded; after a failure it tries again.

@@ -65,7 +65,7 @@ EventKind = Literal[
     "repository_renamed",
 ]
 JoinTokenState = Literal["open", "used", "expired"]
-LfsImportMode = Literal["try", "require", "skip"]
+LfsImportMode = Literal["existing", "try", "require", "skip"]
 MembershipKind = Literal["add", "promote", "demote", "remove", "replace"]
 MembershipState = Literal["running", "cancelling", "done", "cancelled"]
 MergeOutcome = Literal["up_to_date", "fast_forward", "commit"]

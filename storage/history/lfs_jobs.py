@@ -28,7 +28,13 @@ from quorepo.storage.workers.jobs import Job, JobContext
 
 _PATHS_MAX = 10  # that a refusal names
 _CONFIG_BYTES_MAX = 1024 * 1024
-_REMOTE_URL = re.compile(rb"remote\..+\.lfsurl")
+# A clone calls its remote `origin`, so git-lfs ignores the URLs of other remotes there.
+_URL_KEYS = (b"lfs.pushurl", b"lfs.url", b"remote.origin.lfsurl")
+_SSH_HOST = re.compile(
+    r"(?:(?:git\+ssh|ssh\+git|ssh)://|(?![^/]*://)(?=[^/]*:))"  # a URL, or scp's HOST:PATH
+    r"(?:[^/@]*@)?(\[[^]]*\]|[^/:]+)",
+    re.IGNORECASE,
+)
 
 _Folder: TypeAlias = "dict[bytes, _Folder]"  # by name; a file is an empty name in its own _Folder
 
@@ -98,11 +104,17 @@ class Paths(Struct):
     first: list[bytes]
 
 
-class FindUses(Job[list[Paths]]):
+class Uses(Paths):
+    """The paths of some LFS pointers, and whether clones get their files from another server."""
+
+    is_elsewhere: bool
+
+
+class FindUses(Job[list[Uses]]):
     """The job that finds, for each tip, the paths where its new commits add any of `pointers`.
 
     It ignores an LFS pointer that is only moved or copied, because git-lfs uploads no file for it.
-    It also ignores a tip whose `.lfsconfig` names a server outside `own_urls`.
+    A tip is elsewhere if its `.lfsconfig` names a server outside `own_urls`.
     """
 
     name = "lfs"
@@ -112,7 +124,7 @@ class FindUses(Job[list[Paths]]):
     pointers: Sequence[Pointer]
     own_urls: Sequence[str]
 
-    def run(self, context: JobContext) -> list[Paths]:
+    def run(self, context: JobContext) -> list[Uses]:
         reader = open_with_new(context.repository, self.packs)
         commits = new_commits(reader, self.tips, self.accepted)
         trees, wanted = TreeEntries(reader.objects), set(self.pointers)
@@ -139,7 +151,7 @@ class FindUses(Job[list[Paths]]):
             return any(names_other_server(history, root, self.own_urls) for root in roots)
 
         found = zip(self.tips, _by_tip(reader, self.tips, commits, uses), strict=True)
-        return [Paths(0, []) if some.count and is_elsewhere(tip) else some for tip, some in found]
+        return [Uses(it.count, it.first, bool(it.count) and is_elsewhere(tip)) for tip, it in found]
 
 
 class UsesOwnServer(Job[bool]):
@@ -184,7 +196,13 @@ def names_other_server(history: History, tree: bytes, own_urls: Sequence[str]) -
 
 
 def _plain(url: str) -> str:
-    """A folder's URL without user and default port, and with its host in lower case."""
+    """A folder's URL without user and default port, and with its host in lower case.
+
+    Of an SSH URL only the host counts, because a user's SSH configuration may set the port.
+    """
+    if ssh := _SSH_HOST.match(url):
+        return f"ssh {ssh[1].lower()}/"
+
     scheme, _, rest = url.partition("://")
     host, _, path = f"{rest}/".partition("/")
     host = host.rpartition("@")[2].removesuffix(":443" if scheme.lower() == "https" else ":80")
@@ -200,8 +218,7 @@ def named_server(history: History, tree: bytes) -> str:
         values = {key.lower(): value for key, value in parse_config(history.blob(oid))}
     except ConfigSyntaxError:  # git-lfs gets no value from such a file
         return ""
-    keys = (b"lfs.pushurl", b"lfs.url", *filter(_REMOTE_URL.fullmatch, values))
-    return next(filter(None, map(values.get, keys)), b"").decode("utf-8", "replace")
+    return next(filter(None, map(values.get, _URL_KEYS)), b"").decode("utf-8", "replace")
 
 
 class FindChanges(Job[list[Paths]]):

@@ -23,9 +23,11 @@ def configure(api: Api, **changes: Any) -> None:
         object.__setattr__(section, key, value)
 
 
-def begin(api: Api, path: str, url: str, request_id: str = "", authorization: str = "") -> Any:
+def begin(
+    api: Api, path: str, url: str, request_id: str = "", authorization: str = "", **more: str
+) -> Any:
     request = PB.ImportRepositoryRequest(
-        path=path, url=url, request_id=request_id, authorization=authorization
+        path=path, url=url, request_id=request_id, authorization=authorization, **more
     )
     return api.call(api.imports.ImportRepository, request).operation
 

@@ -2,6 +2,8 @@
 
 import hashlib
 
+WITHOUT_FILES = "--push-option=allow-missing-lfs"  # for `git push`
+
 
 def oid(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()

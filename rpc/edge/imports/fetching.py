@@ -159,7 +159,7 @@ async def fetch(
     refs_max: int,
     on_progress: Callable[[int, int], None],
 ) -> Fetched:
-    """Fetches all branches and tags of a source; its pack is in the file `pack` then.
+    """Fetches all branches, tags and notes of a source into the file `pack`.
 
     Args:
         on_progress: gets bytes received and objects to come (0: not known yet); may raise.

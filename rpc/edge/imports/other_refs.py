@@ -1,4 +1,4 @@
-"""Finds the refs that an import leaves behind, such as notes, and words the warning about them.
+"""Finds the refs that an import leaves behind, such as reviews, and words the warning about them.
 
 A review server can have millions of them, so the search is bounded, and never fails the import.
 """
@@ -24,9 +24,7 @@ def other_refs_warning(client: SourceClient, remote: Remote, imported: tuple[byt
     try:
         names = client.other_names(remote, imported, _LISTED_MAX)
     except (Failed, NotFound, MemoryError):
-        return (
-            "only branches and tags are imported, and the source's other refs could not be listed"
-        )
+        return "only branches, tags and notes are imported; the other refs could not be listed"
 
     parts = _counts(name for name in names if not name.endswith(b"^{}"))
     if len(names) >= _LISTED_MAX:
@@ -34,7 +32,7 @@ def other_refs_warning(client: SourceClient, remote: Remote, imported: tuple[byt
     if not parts:
         return ""
     return (
-        f"skipped refs that are neither branches nor tags: {', '.join(parts)}; "
+        f"skipped refs that are not branches, tags or notes: {', '.join(parts)}; "
         "to keep them, push them from a `git clone --mirror` of the source"
     )
 

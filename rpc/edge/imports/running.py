@@ -71,7 +71,7 @@ class Operation:
     phase: str = "waiting"
     bytes_done: int = 0
     objects: int = 0
-    lfs_mode: LfsMode = "try"
+    lfs_mode: LfsMode = "existing"
     lfs: LfsOutcome = dataclasses.field(default_factory=LfsOutcome)
     error: QuorepoError | None = None
     revision: log_pb2.Revision | None = None
@@ -344,10 +344,10 @@ class Imports:
 
         files = None
         if operation.lfs_mode != "skip":
-            is_required = operation.lfs_mode == "require"
+            is_required = operation.lfs_mode != "try"
             files = LfsImport(
                 self._lfs_imports, operation.path, origin.actor, source, is_required,
-                operation.lfs, on_lfs_bytes,
+                operation.lfs, on_lfs_bytes, excuses_lacked=operation.lfs_mode == "existing",
             )  # fmt: skip
         async with Upload(layout, self._disk) as upload:
             operation.phase = "receiving"

@@ -55,6 +55,7 @@ from quorepo.storage.workers.job_frames import (
 logger = logging.getLogger("quorepo.rpc.edge.imports.source")  # it runs as __main__
 
 _PREFIXES = (b"refs/heads/", b"refs/tags/")
+_IMPORTED = (*_PREFIXES, b"refs/notes/")
 _PACK_HEADER = struct.Struct(">4sLL")
 
 
@@ -155,7 +156,7 @@ def _fetch(
     warning = ""
     if isinstance(request, FetchAll):
         # Without the tally, so that refs which stay behind cannot exceed imports.bytes_max.
-        warning = other_refs_warning(SourceClient(manager, terms), remote, _PREFIXES)
+        warning = other_refs_warning(SourceClient(manager, terms), remote, _IMPORTED)
 
     return Fetched(
         object_format=remote.object_format,
@@ -170,13 +171,13 @@ def _fetch(
 
 def _starts(request: FetchAll | FetchChosen) -> tuple[bytes, ...]:
     """Returns the prefixes of the refs to list."""
-    if isinstance(request, FetchChosen) and request.starts:
-        return tuple(request.starts)
-    return _PREFIXES
+    if isinstance(request, FetchAll):
+        return _IMPORTED
+    return tuple(request.starts) or _PREFIXES
 
 
 def _choose(refs: Mapping[bytes, bytes], request: FetchAll | FetchChosen) -> dict[bytes, bytes]:
-    """Branches and tags, or a mirror's refs. Raises Failed: too many, or none for an import."""
+    """An import's or a mirror's refs. Raises Failed: too many, or none for an import."""
     starts = _starts(request)
     chosen = {n: o for n, o in refs.items() if n.startswith(starts) and not n.endswith(b"^{}")}
     if len(chosen) > request.refs_max:
@@ -186,7 +187,8 @@ def _choose(refs: Mapping[bytes, bytes], request: FetchAll | FetchChosen) -> dic
             f"{request.refs_max}",
             "limits.refs_per_push_max",
         )
-    if not chosen and refs.get(b"HEAD") and isinstance(request, FetchAll):
+    has_history = any(name.startswith(_PREFIXES) for name in chosen)
+    if not has_history and refs.get(b"HEAD") and isinstance(request, FetchAll):
         raise Failed("SourceFailed", "the source has a commit at HEAD, but no branch and no tag")
     return chosen
 

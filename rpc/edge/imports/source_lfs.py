@@ -176,15 +176,17 @@ class _Batch:
         if not link:
             problem = found.error if found and found.error else _Problem(404)
             verb = "lacks" if problem.code in _GONE else "refuses"
+            is_lacked = bool(found and found.error) and problem.code in _GONE
             words = f"the source {verb} a file {self._describe(problem)}"
-            return LfsReason(words, problem.code in _NOT_SERVED)
+            return LfsReason(words, problem.code in _NOT_SERVED, is_lacked)
         with self._open("GET", link.href, link.header or {}) as response, open(path, "wb") as file:
             if response.status != 200:
                 failed = self._link_refusal(response, "a download failed")
                 if failed.wait_s:
                     self.pause = str(failed), failed.wait_s
                 # A link's 403 may only mean that it has expired.
-                return LfsReason(str(failed), response.status in _GONE)
+                is_gone = response.status in _GONE
+                return LfsReason(str(failed), is_gone, is_gone)
             for piece in response.stream(_PIECE_BYTES):
                 if file.tell() + len(piece) > size:
                     return LfsReason("the source sends more bytes than a pointer says")

@@ -61,7 +61,7 @@ class Fetched:
 
 
 class FetchAll(SourceRequest[Fetched]):
-    """An import's request to fetch all branches and tags into the file `pack`."""
+    """An import's request to fetch all branches, tags and notes into the file `pack`."""
 
     pack: Path
     refs_max: int
@@ -118,6 +118,7 @@ class LfsReason(NamedTuple):
 
     words: str = ""
     is_lasting: bool = False  # a retry would not help
+    is_lacked: bool = False  # the server says that it does not have the file
 
 
 class LfsTransferred(Struct):

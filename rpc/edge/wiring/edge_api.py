@@ -49,6 +49,7 @@ def edge_services(parts: MaintenanceParts) -> list[object]:
             api=config.api,
         ),
         ImportService(
+            directory=parts.directory,
             disk=parts.disk,
             folder_targets=parts.folder_targets,
             guard=parts.guard,

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TypeVar
+from urllib.parse import urlsplit
 
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.undo import tips_since_prune
@@ -23,25 +24,28 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.history.lfs_jobs import (
     FindChanges,
     FindDiscarded,
     FindPointers,
     FindUses,
     Paths,
-    UsesOwnServer,
 )
 from quorepo.storage.history.rule_jobs import NewPack
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _T = TypeVar("_T")
 _Check = Callable[[list[bytes], list[bytes], int], Awaitable[list[str]]]  # tips, then as `Find`
+_RefCheck = Callable[[Sequence[RefChange]], Awaitable[list[str]]]  # a reason for each, or ""
 
 FILES_LEFT_BEHIND = (
     "these commits point to LFS files, but the repository has none, so checkouts may fail; "
@@ -49,9 +53,19 @@ FILES_LEFT_BEHIND = (
     "`git clone --mirror OLD_URL lfs.git && git --git-dir=lfs.git lfs fetch --all && "
     "git --git-dir=lfs.git -c lfs.pushurl=NEW_URL/info/lfs lfs push --all NEW_URL`"
 )
+ALLOW_MISSING = "allow-missing-lfs"  # a push option
 _ABSENT = (
     "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "
-    "then push again"
+    f"then push again; if they follow later or are lost, push with `-o {ALLOW_MISSING}`"
+)
+_NOT_IN_BUNDLE = (
+    "a bundle holds no LFS files, but this one points to some: {}; repeat with "
+    f"--{ALLOW_MISSING} (allow_missing_lfs in the API), and send them with `git lfs push --all`"
+)
+_ELSEWHERE = (
+    "the LFS files of these commits are not here, and .lfsconfig names another server for them; "
+    "if that server will be retired, or is this cluster under another name, check that "
+    "`git lfs push --all` has sent them here"
 )
 _WRONG_SIZE = (
     "LFS pointers do not match the sizes of their files: {}; `quorepo lfs files` shows the "
@@ -83,49 +97,67 @@ class LfsChecker:
             reservation.group, lambda db: uses_lfs(db, reservation.repository_id)
         )
 
-    async def lacks_all_files(self, view: RepositoryView, names: Sequence[bytes]) -> bool:
-        """Returns whether clones of these refs ask a repository for LFS files that never had any.
-
-        `refusals` accepts pointers there, so that a history with lost files can move in.
-        Raises as workers do.
-        """
-        totals = await self.states.quickly(
-            view.group, lambda db: lfs_totals(db, view.repository_id)
-        )
-        if totals.counter:
-            return False
-        tips = await self.states.in_thread(lambda: list(filter(None, map(view.resolve, names))))
-        return await self._run(view, UsesOwnServer(tips, await self.own_urls()))
-
     async def refusals(
         self,
-        view: RepositoryView,
-        caller: Identity,
+        ctx: RequestContext,
+        verified: Verified,
         changes: Sequence[RefChange],
         packs: Sequence[log_pb2.PackAddition],
-        lost: frozenset[bytes],
+        *,
+        allows_missing: bool,
+        is_bundle: bool,
     ) -> dict[bytes, str]:
         """Returns, by ref name, why changes violate LFS locks or point to missing LFS files.
 
-        The files in `lost` may be missing.
+        The target of `verified` must have the repository's present view.
         Raises Unavailable and LimitExceeded, as workers do.
         """
         new = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
-        locks, totals = await self.states.in_group(
-            view.group,
-            lambda db: (locks_from(db, view.repository_id), lfs_totals(db, view.repository_id)),
-        )
-        owners = {lock.path.encode(): lock.owner for lock in locks if lock.owner != caller.user}
-        checks: list[tuple[str, Callable[[Sequence[RefChange]], Awaitable[list[str]]]]] = []
-        if owners:
-            locked = functools.partial(self._locked, view, new, owners)
-            checks.append(("lfs_lock", functools.partial(self._reasons, view, locked)))
+        checks: list[tuple[str, _RefCheck]] = []
+        had_files = False  # also after a prune took the last file: a client may count on that one
+        if (view := verified.target.view) is not None:
+            locks, totals = await self.states.in_group(
+                view.group,
+                lambda db: (locks_from(db, view.repository_id), lfs_totals(db, view.repository_id)),
+            )
+            had_files = bool(totals.counter)
+            user = ctx.identity.user
+            owners = {lock.path.encode(): lock.owner for lock in locks if lock.owner != user}
+            checks += self._lock_checks(ctx.identity, view, new, owners)
+
+        if (had_files or verified.needs_lfs_files) and not allows_missing:
+            words = _NOT_IN_BUNDLE if is_bundle else _ABSENT
+            missing = functools.partial(self._missing, ctx, verified, new, words)
+
+            async def check_files(left: Sequence[RefChange]) -> list[str]:
+                reasons = await self._reasons(view, missing, left)
+                if any(reasons) and not (had_files or is_bundle):  # as after `git push --mirror`
+                    ctx.warn(FILES_LEFT_BEHIND)
+                return reasons
+
+            checks.append(("lfs_missing", check_files))
+
+        return await self._first_refusals(checks, changes)
+
+    def _lock_checks(
+        self,
+        caller: Identity,
+        view: RepositoryView,
+        packs: list[NewPack],
+        owners: dict[bytes, str],
+    ) -> Iterator[tuple[str, _RefCheck]]:
+        """Yields the checks for the files that other users have locked, with their metric label."""
+        if not owners:
+            return
+        locked = functools.partial(self._locked, view, packs, owners)
+        yield "lfs_lock", functools.partial(self._reasons, view, locked)
         # An admin must be able to undo and to restore without removing every lock.
-        if owners and not self.guard.administers(caller, Resource(view.path, view.repository_id)):
-            checks.append(("lfs_lock", functools.partial(self._discarded, view, new, owners)))
-        if totals.counter:  # also after a prune took the last file: a client may count on that one
-            missing = functools.partial(self._missing, view, new, lost)
-            checks.append(("lfs_missing", functools.partial(self._reasons, view, missing)))
+        if not self.guard.administers(caller, Resource(view.path, view.repository_id)):
+            yield "lfs_lock", functools.partial(self._discarded, view, packs, owners)
+
+    async def _first_refusals(
+        self, checks: Sequence[tuple[str, _RefCheck]], changes: Sequence[RefChange]
+    ) -> dict[bytes, str]:
         refused: dict[bytes, str] = {}
         for name, check in checks:
             left = [change for change in changes if change.new and change.name not in refused]
@@ -137,10 +169,14 @@ class LfsChecker:
         return refused
 
     async def _reasons(
-        self, view: RepositoryView, check: _Check, changes: Sequence[RefChange]
+        self, view: RepositoryView | None, check: _Check, changes: Sequence[RefChange]
     ) -> list[str]:
         """Runs `check` on each change's new commits; returns a reason for each, empty if none."""
-        refs, tips = view.refs, [change.new or b"" for change in changes]
+        tips = [change.new or b"" for change in changes]
+        if view is None:
+            return await check(tips, [], 0)
+
+        refs = view.refs
         near = {refs[name] for name in (view.head, *(c.name for c in changes)) if name in refs}
         every = functools.partial(self.states.in_thread, lambda: set(refs.values()))
         reasons = await find_faults(functools.partial(check, tips), near, every, len(refs))
@@ -161,7 +197,8 @@ class LfsChecker:
         accepted: list[bytes],
         commits_max: int,
     ) -> list[str]:
-        found = await self._run(view, FindChanges(packs, tips, accepted, [*owners], commits_max))
+        job = FindChanges(packs, tips, accepted, [*owners], commits_max)
+        found = await self._run(view.describe(), job)
         return [_with_owners(_LOCKED, paths, owners) for paths in found]
 
     async def _discarded(
@@ -182,46 +219,65 @@ class LfsChecker:
             if (old := view.refs.get(change.name)) and (change.any_old or change.expected == old)
         }
         job = FindDiscarded(packs, [*moves.values()], [*owners])
-        discarded = await self._run(view, job) if moves else []
+        discarded = await self._run(view.describe(), job) if moves else []
         found = dict(zip(moves, discarded, strict=True))
         return [_with_owners(_DISCARDED, found.get(c.name, Paths(0, [])), owners) for c in changes]
 
     async def _missing(
         self,
-        view: RepositoryView,
+        ctx: RequestContext,
+        verified: Verified,
         packs: list[NewPack],
-        lost: frozenset[bytes],
+        absent_words: str,
         tips: list[bytes],
         accepted: list[bytes],
         commits_max: int,
     ) -> list[str]:
-        found = await self._run(view, FindPointers(packs, tips, accepted, commits_max))
+        """Returns each tip's reason, and warns if `.lfsconfig` excuses a missing file."""
+        view, stored = verified.target.view, verified.target.describe(self.states)
+        found = await self._run(stored, FindPointers(packs, tips, accepted, commits_max))
         pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
         if not pointers:
             return [""] * len(tips)
-        oids = [pointer.oid for pointer in pointers]
-        files = await self.states.in_group(
-            view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
-        )
-        absent = [p for p in pointers if p.oid not in files and p.oid not in lost]
-        wrong = [p for p in pointers if p.oid in files and files[p.oid].size != p.size]
+
+        sizes: dict[bytes, int] = {}
+        if view is not None:
+            oids = [pointer.oid for pointer in pointers]
+            files = await self.states.in_group(
+                view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
+            )
+            sizes = {oid: file.size for oid, file in files.items()}
+        absent = [
+            p for p in pointers if p.oid not in sizes and p.oid not in verified.lost_lfs_files
+        ]
+        wrong = [p for p in pointers if sizes.get(p.oid, p.size) != p.size]
+
         reasons = [""] * len(tips)
-        for some, words in ((wrong, _WRONG_SIZE), (absent, _ABSENT)):
+        for some, words in ((wrong, _WRONG_SIZE), (absent, absent_words)):
             if some:
                 job = FindUses(packs, tips, accepted, some, await self.own_urls())
-                uses = await self._run(view, job)
-                for position, paths in enumerate(uses):
-                    if paths.count:
-                        reasons[position] = words.format(_listed(paths))
+                by_tip = await self._run(stored, job)
+                for position, uses in enumerate(by_tip):
+                    if uses.is_elsewhere:
+                        ctx.warn(_ELSEWHERE)
+                    elif uses.count:
+                        reasons[position] = words.format(_listed(uses))
         return reasons
 
     async def own_urls(self) -> list[str]:
-        """The cluster's addresses: the same on every node, so that every node gives one answer."""
-        nodes = await self.states.in_thread(self.states.reader(GROUP_DIRECTORY).nodes)
-        return [self.advertise.base_url, *(node.http_url for node in nodes)]
+        """The cluster's addresses, as `.lfsconfig` may name them.
 
-    async def _run(self, view: RepositoryView, job: Job[_T]) -> _T:
-        return await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
+        Nodes register no SSH address, so every host of an HTTP address counts for SSH too.
+        """
+        nodes = await self.states.in_thread(self.states.reader(GROUP_DIRECTORY).nodes)
+        urls = [self.advertise.base_url, *(node.http_url for node in nodes)]
+        if self.advertise.ssh_address:
+            hosts = [self.advertise.ssh_address, *(urlsplit(url).netloc for url in urls)]
+            urls += [f"ssh://{host}" for host in hosts if host]
+        return urls
+
+    async def _run(self, stored: PackSetDescription, job: Job[_T]) -> _T:
+        return await self.workers.run(job, stored, self.limits.worker_timeout_s)
 
 
 def _with_owners(words: str, paths: Paths, owners: dict[bytes, str]) -> str:

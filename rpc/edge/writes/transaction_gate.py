@@ -37,7 +37,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.commit_names import CommitNames
-from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
+from quorepo.rpc.edge.writes.lfs_checks import ALLOW_MISSING, LfsChecker
 from quorepo.rpc.edge.writes.quotas import Quota, QuotaExceeded, Quotas
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
@@ -201,7 +201,9 @@ class Gate:
         # An import copies a history as it is, also if its source has lost files.
         is_import = bool(proposal.final_path)
         may_lack_files = is_import or proposal.verified.is_for_cache
-        uses_lfs = not may_lack_files and await self._lfs_checker.concerns(proposal.reservation)
+        uses_lfs = proposal.verified.needs_lfs_files or (
+            not may_lack_files and await self._lfs_checker.concerns(proposal.reservation)
+        )
 
         # All waiting comes first, so that the rights and rules are current when this returns.
         if ctx.identity.revalidator is not None:
@@ -295,17 +297,21 @@ class Gate:
                     largest_file_bytes=verified.largest_file_bytes,
                 )
 
-                if view and terms.uses_lfs:
-                    left = _not_refused(to_walk, refused)
+                now = dataclasses.replace(verified.target, view=view)
+                if terms.uses_lfs:
                     refused |= await self._lfs_checker.refusals(
-                        view, ctx.identity, left, new_packs, verified.lost_lfs_files
+                        ctx,
+                        dataclasses.replace(verified, target=now),
+                        _not_refused(to_walk, refused),
+                        new_packs,
+                        allows_missing=ALLOW_MISSING in proposal.push_options,
+                        is_bundle=bool(proposal.final_path),  # no other import gets here
                     )
 
                 if has_id_as_name:
                     left = _not_refused(to_walk, refused)
                     # Without rules, such a name causes only a warning.
                     rules = () if _is_copy(ctx, proposal, view) else terms.rules
-                    now = dataclasses.replace(verified.target, view=view)
                     refused |= await self._commit_names.refusals(ctx, now, left, new_packs, rules)
 
         return refused

@@ -20,6 +20,7 @@ from quorepo.rpc.edge.core_client.rejections import other_format
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
@@ -69,6 +70,13 @@ class Target:
         """The Raft group that has the repository, or will have it."""
         return GROUP_STORAGE if self.view is None else self.view.group
 
+    def describe(self, states: States) -> PackSetDescription:
+        """Describes the stored packs for a worker; a new repository has none."""
+        if self.view is not None:
+            return self.view.describe()
+        # Nothing is read from a repository without packs: which id it will get does not matter.
+        return describe(states.layout(self.group), new_repository_id(), (), self.object_format)
+
     def fit(self, view: RepositoryView) -> RepositoryView:
         """Returns a later view of the repository in this target's format. Raises OtherFormat."""
         view = view.in_format(self.object_format)
@@ -89,6 +97,7 @@ class Verified:
     is_for_cache: bool = False  # its LFS files come when a reader asks for them
     is_unreviewed: bool = False  # taken from another repository, so the caller is no file editor
     largest_file_bytes: int | None = None  # no file that the new values reach is larger
+    needs_lfs_files: bool = False  # the packs have pointers, whose files must be here
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -119,12 +128,15 @@ class Verifier:
         changes: Sequence[RefChange],
         on_progress: Callable[[str], None],
         terms: FsckTerms | None = None,
+        *,
+        needs_lfs_files: bool = False,
     ) -> Verification:
         """Creates the object that verifies these changes' objects. It verifies nothing yet.
 
-        Without `terms`, the target's path decides how strict fsck is.
+        Without `terms`, the target's path decides how strict fsck is. With `needs_lfs_files`, the
+        gate refuses pointers without files even in a repository that never had an LFS file.
         """
-        return Verification(self, changes, on_progress, terms)
+        return Verification(self, changes, on_progress, terms, needs_lfs_files=needs_lfs_files)
 
     async def ingest(
         self, job: Ingest, target: Target, on_progress: Callable[[str], None]
@@ -133,7 +145,8 @@ class Verifier:
 
         async def alone() -> Ingested:
             timeout_s = self.limits.worker_timeout_s
-            return await self.workers.run(job, self._describe(target), timeout_s, on_progress)
+            stored = target.describe(self.reads.states)
+            return await self.workers.run(job, stored, timeout_s, on_progress)
 
         view = target.view
         if view is None or not job.held or len(job.tips) > _SHARED_TIPS_MAX:
@@ -153,13 +166,6 @@ class Verifier:
         except QuorepoError:  # one pack may be the cause, and only its own job can tell
             return [None] * len(waiting)
 
-    def _describe(self, target: Target) -> PackSetDescription:
-        if target.view is not None:
-            return target.view.describe()
-        # Nothing is read from a repository without packs: which id it will get does not matter.
-        layout = self.reads.states.layout(target.group)
-        return describe(layout, new_repository_id(), (), target.object_format)
-
 
 def _in_jobs(waiting: Sequence[object]) -> list[range]:
     every = range(len(waiting))
@@ -177,9 +183,11 @@ class Verification:
         terms: FsckTerms | None = None,
         *,
         is_for_cache: bool = False,
+        needs_lfs_files: bool = False,
     ) -> None:
         self._verifier = verifier
         self._terms = terms
+        self._needs_lfs_files = needs_lfs_files
         self._lenient = HARMLESS if is_for_cache else {}
         self._verified = functools.partial(Verified, is_for_cache=is_for_cache)
         self._tips = [(c.name, c.new) for c in changes if c.new is not None]
@@ -233,6 +241,7 @@ class Verification:
             [pack_addition(self._ingested)],
             not self._ingested.has_lfs_pointers,
             largest_file_bytes=self._ingested.largest_file_bytes,
+            needs_lfs_files=self._needs_lfs_files and self._ingested.has_lfs_pointers,
         )
 
     async def verify(self, target: Target) -> Verified:

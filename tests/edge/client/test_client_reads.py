@@ -12,6 +12,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Api
+from support.lfs_pointers import WITHOUT_FILES
 
 import quorepo
 from quorepo import errors
@@ -36,7 +37,7 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> WorkTree:
 @pytest.fixture(scope="module")
 def reader(api: Api, work: WorkTree) -> Iterator[quorepo.Client]:
     url = api.under_test.url(PATH)
-    work.git("push", "--quiet", "--follow-tags", url, "main", "side")
+    work.git("push", WITHOUT_FILES, "--quiet", "--follow-tags", url, "main", "side")
     with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
         yield client
 
@@ -64,7 +65,7 @@ def test_refs(reader: quorepo.Client, work: WorkTree) -> None:
 def test_head_is_pointed_elsewhere_only_from_what_was_expected(
     client: quorepo.Client, api: Api, path: str, work: WorkTree
 ) -> None:
-    work.git("push", "--quiet", api.under_test.url(path), "main", "side")
+    work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(path), "main", "side")
     client.refs.set_head(path, branch="side", expected_branch="refs/heads/main")
     assert client.refs.default_branch(path).name == b"refs/heads/side"
     with pytest.raises(errors.HeadMismatch):

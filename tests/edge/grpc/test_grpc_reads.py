@@ -19,6 +19,7 @@ from support.access import add_user
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
+from support.lfs_pointers import WITHOUT_FILES
 from support.waiting import eventually
 
 from quorepo.storage.history.history_jobs import Query
@@ -56,7 +57,7 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> WorkTree:
 def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Api]:
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
         url = api.under_test.url(PATH)
-        work.git("push", "--quiet", "--follow-tags", url, "main", "side")
+        work.git("push", WITHOUT_FILES, "--quiet", "--follow-tags", url, "main", "side")
         yield api
 
 
@@ -81,7 +82,7 @@ def tight(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[
         "channelz": True,
     }
     with serving_api(tmp_path_factory.mktemp("tight") / "data", api=limits) as api:
-        work.git("push", "--quiet", api.under_test.url(PATH), "main", "side", "v1")
+        work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(PATH), "main", "side", "v1")
         yield api
 
 
@@ -164,10 +165,10 @@ def test_pages_of_a_log_keep_to_their_commits_when_the_branch_moves(
     api: Api, work: WorkTree
 ) -> None:
     path = "team/moving"
-    work.git("push", "--quiet", api.under_test.url(path), "main~1:refs/heads/main")
+    work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(path), "main~1:refs/heads/main")
     request = commit_pb2.ListCommitsRequest(repository=path, revisions=[b"main"], page_size=1)
     first = api.call(api.commits.ListCommits, request)
-    work.git("push", "--quiet", api.under_test.url(path), "main")
+    work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(path), "main")
     request.page_token = first.next_page_token
     second = api.call(api.commits.ListCommits, request)
     assert second.commits[0].oid == lines(work, "rev-parse", "main~2")[0]
@@ -526,7 +527,7 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
 
 def test_fsck_finds_a_pack_that_rotted(tmp_path: Path, work: WorkTree) -> None:
     with serving_api(tmp_path / "data") as api:
-        work.git("push", "--quiet", api.under_test.url(PATH), "main")
+        work.git("push", WITHOUT_FILES, "--quiet", api.under_test.url(PATH), "main")
         (pack,) = (tmp_path / "data").glob("groups/1/repositories/*.git/objects/pack/*.pack")
         content = bytearray(pack.read_bytes())
         content[len(content) // 2] ^= 0xFF
@@ -567,7 +568,7 @@ def test_what_is_small_is_answered_at_once_and_still_new(
 
     with serving_api(tmp_path / "data") as api:
         url = api.under_test.url(PATH)
-        work.git("push", "--quiet", url, "main~1:refs/heads/main")
+        work.git("push", WITHOUT_FILES, "--quiet", url, "main~1:refs/heads/main")
         reads = api.under_test.edge.reads
         in_threads: list[object] = []
         in_thread = reads.states.in_thread
@@ -589,7 +590,7 @@ def test_what_is_small_is_answered_at_once_and_still_new(
         for _ in range(3):
             assert asked() == head("main~1")
         assert not in_threads
-        work.git("push", "--quiet", url, "main")
+        work.git("push", WITHOUT_FILES, "--quiet", url, "main")
         for _ in range(2):
             assert asked() == head("main")
         in_threads.clear()

@@ -2,7 +2,7 @@
 
 import pytest
 from support.cli import runner
-from support.git import git
+from support.git import git, refs_of
 from support.importing import answer, imported
 from support.raw_http import packet
 
@@ -27,7 +27,8 @@ def test_other_refs_are_counted_by_namespace(api, path, source, version):
     update_refs(source, "refs/notes/commits HEAD", "refs/notes/ci v1", "refs/x\u202ey/z HEAD")
 
     others, hidden = imported(api, path, source.url("app.git")).warnings
-    assert "tags: refs/notes/ (2), refs/pull/ (1), refs/x (1); to keep them" in others
+    assert "or notes: refs/pull/ (1), refs/x (1); to keep them" in others
+    assert {"refs/notes/commits", "refs/notes/ci"} < refs_of(api.under_test.url(path)).keys()
     assert hidden == HIDDEN
 
 
@@ -84,9 +85,9 @@ def test_a_long_listing_is_truncated_and_says_so(api, path, source):
 
 
 def test_many_branches_neither_count_as_skipped_nor_hide_other_refs(api, path, source):
-    list_instead(source, [*(b"heads/%d" % number for number in range(200_001)), b"notes/commits"])
+    list_instead(source, [*(b"heads/%d" % number for number in range(200_001)), b"pull/1/head"])
     warning = imported(api, path, source.url("app.git")).warnings[0]
-    assert "nor tags: refs/notes/ (1); to keep them" in warning
+    assert "or notes: refs/pull/ (1); to keep them" in warning
 
 
 def test_the_commands_print_the_warning(api, path, source, tmp_path):

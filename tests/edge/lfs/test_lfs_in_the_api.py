@@ -11,7 +11,7 @@ from support.access import add_user
 from support.cli import runner
 from support.grpc_api import serving_api
 from support.lfs_http import Lfs
-from support.lfs_pointers import oid, pointer
+from support.lfs_pointers import WITHOUT_FILES, oid, pointer
 from support.load.operators import ADA
 
 import quorepo
@@ -37,7 +37,7 @@ def store(api, work, path):
 
     def store(files, *uploads):
         work.commit("files", TRACKED | files)
-        work.git("push", api.under_test.url(path), "main")
+        work.git("push", WITHOUT_FILES, api.under_test.url(path), "main")
         for content in uploads:
             Lfs(api.under_test.address, path).upload(content)
 
@@ -159,7 +159,7 @@ def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
     work.commit("first", {"a.bin": pointer(b"lost"), "empty.bin": pointer(b"")})
     work.commit("second", {"a.bin": pointer(b"here")})
     work.commit("taken back", {"b.bin": pointer(b"unreachable")})
-    work.git("push", url, "main")
+    work.git("push", WITHOUT_FILES, url, "main")
     work.git("push", url, "+main~1:main")
     Lfs(api.under_test.address, path).upload(b"here")
     report = client.repositories.fsck(path)
@@ -173,12 +173,13 @@ def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
     assert (late.objects, late.missing_lfs_file_count) == (report.objects, None)
 
 
-def test_a_bundle_warns_of_its_files_but_a_push_for_another_lfs_server_does_not(
+def test_pointers_for_another_lfs_server_are_accepted_with_a_warning(
     api, endpoint, work, path, tmp_path
 ):
-    work.commit("first", {"a.bin": pointer(b"a")})
+    config = "[lfs]\nurl = https://lfs.example.com/app\n"
+    work.commit("first", {"a.bin": pointer(b"a"), ".lfsconfig": config})
     work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
     unbundled = runner(tmp_path, endpoint)("repo", "unbundle", f"{path}-copy", bundle)
-    assert "lfs push --all" in unbundled.stderr
-    work.commit("second", {".lfsconfig": "[lfs]\nurl = https://lfs.example.com/app\n"})
-    assert "LFS" not in work.git("push", api.under_test.url(path), "main").stderr
+    pushed = work.git("push", api.under_test.url(path), "main")
+    assert unbundled.exit_code == 0
+    assert all(".lfsconfig names another server" in one.stderr for one in (unbundled, pushed))

@@ -7,13 +7,16 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
+from support.cli import runner
 from support.git import refs_of
 from support.grpc_api import serving_api
+from support.levels import starting_at
 from support.lfs_http import Lfs
-from support.lfs_pointers import oid, pointer
+from support.lfs_pointers import WITHOUT_FILES, oid, pointer
 from support.maintenance import looked_after, run_maintenance
 from support.waiting import eventually
 
+from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.rpc.edge.core_client.rejections import NeededAgain
 
@@ -78,9 +81,63 @@ def oids(*contents):
     return set(map(oid, contents))
 
 
-def test_from_the_first_file_on_new_pointers_need_their_files(repository, work):
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "empty"])
+def test_a_first_push_needs_its_files_or_the_option(client, path, repository, exists):
+    if exists:
+        client.repositories.create(path)
+    repository.commit("main", b"left behind")
+    refusal = repository.push("main")
+    assert "LFS files are missing here: 'main/0.bin'" in refusal
+    assert "`-o allow-missing-lfs`" in refusal
+    assert client.repositories.exists(path) == exists
+    assert repository.push(WITHOUT_FILES, "main") == ""
+
+
+def test_the_option_admits_missing_files_but_no_locked_ones(client, path, repository, work):
+    repository.add("main", b"here")
+    work.commit("lost", {"lost.bin": pointer(b"lost")})
+    assert repository.push(WITHOUT_FILES, "main") == ""
+
+    token = client.access.mint_token(path, write=True, as_name="job").token
+    assert Lfs(repository.server.address, path, token).lock("locked.bin").status == 201
+    work.commit("locked", {"locked.bin": pointer(b"lost")})
+    assert "changes locked files" in repository.push(WITHOUT_FILES, "main")
+
+
+@pytest.mark.parametrize("level", [BASE_LEVEL, LEVEL])
+def test_a_bundle_needs_the_option_once_the_cluster_has_its_level(tmp_path, work, level):
+    work.commit("first", {"a.bin": pointer(b"a")})
+    work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
+    with starting_at(level), serving_api(tmp_path / "data") as api:
+        run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+        done = run("repo", "unbundle", "app", bundle)
+        if level == LEVEL:
+            assert (done.exit_code != 0, "'a.bin'" in done.stderr) == (True, True)
+            assert "--allow-missing-lfs" in done.stderr
+            done = run("repo", "unbundle", "app", bundle, "--allow-missing-lfs")
+        assert (done.exit_code, "lfs push --all" in done.stderr) == (0, True)
+
+        pushed = Repository(api.under_test, work, "pushed")  # its option needs no level
+        assert "LFS files are missing here" in pushed.push("main")
+        assert pushed.push(WITHOUT_FILES, "main") == ""
+
+
+@pytest.mark.parametrize("url", ["ssh://git@ssh.example.com:7422/app.git", "git@n2:app.git"])
+def test_a_config_that_names_the_clusters_ssh_address_does_not_end_the_check(
+    repository, work, monkeypatch, url
+):
+    checker = repository.server.edge.lfs_checker
+    advertise = checker.advertise.model_copy(update={"ssh_address": "ssh.example.com:7422"})
+    monkeypatch.setattr(checker, "advertise", advertise)
+    node = SimpleNamespace(http_url="http://n2:7420")
+    monkeypatch.setattr(repository.server.edge.states.reader(0), "nodes", lambda: [node])
+    work.commit("lacks", {".lfsconfig": f"[lfs]\nurl = {url}\n", "a.bin": pointer(b"a")})
+    assert "LFS files are missing here: 'a.bin'" in repository.push("main")
+
+
+def test_only_new_pointers_need_their_files(repository, work):
     repository.commit("main", b"on another server")
-    assert repository.push("main") == ""
+    assert repository.push(WITHOUT_FILES, "main") == ""
     repository.lfs.upload(b"here")
     work.git("mv", "main/0.bin", "moved.bin")
     work.commit("fine", {"here.bin": pointer(b"here"), "empty.bin": pointer(b"")})
@@ -108,7 +165,7 @@ def test_a_config_that_names_another_node_does_not_end_the_check(repository, wor
 def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api, path, repository):
     repository.commit("main", b"on another server")
     repository.commit("early", b"there too")
-    assert repository.push("main", "early") == ""
+    assert repository.push(WITHOUT_FILES, "main", "early") == ""
     repository.add("gone", b"gone")
     assert repository.push(":early", ":gone") == ""
     assert repository.push("early") == ""
@@ -119,7 +176,7 @@ def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api
 
 def test_a_file_goes_with_the_last_commit_that_names_it(api, client, path, repository):
     repository.commit("main", b"late")
-    assert repository.push("main") == ""
+    assert repository.push(WITHOUT_FILES, "main") == ""
     repository.lfs.upload(b"late")  # after its commit
     repository.lfs.upload(b"never named")
     repository.add("gone", b"dead", b"shared")

@@ -10,7 +10,7 @@ from support.git import ENVIRONMENT, GIT3
 from support.git_lfs import VERSIONS, LfsTree, with_git_lfs
 from support.grpc_api import serving_api
 from support.lfs_http import Lfs
-from support.lfs_pointers import oid
+from support.lfs_pointers import WITHOUT_FILES, oid
 from support.pasting import block_with, paste
 
 
@@ -56,7 +56,7 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_pat
     bare = tmp_path / "folder" / f"{path}.git"
     tree.git("clone", "--mirror", ".", str(bare))
     (tree.path / ".git" / "lfs").rename(bare / "lfs")
-    tree.git("push", "--no-verify", server.url(path), "main")
+    tree.git("push", "--no-verify", WITHOUT_FILES, server.url(path), "main")
     missed = run(block("check.git"), "before")
     assert (bool(missed.returncode), oid(b"old").hex() in missed.stderr) == (True, True)
     moved = run(block("find -L"), "folder")
@@ -89,7 +89,7 @@ def test_a_first_push_works_with_either_default_of_git(api, run, path, default):
 
 
 @pytest.mark.parametrize("way", ["mirror", "set-url"])
-def test_a_move_by_push_warns_with_commands_that_bring_the_files(
+def test_a_move_by_push_is_refused_with_commands_that_bring_the_files(
     api, run, path, tmp_path, version, way
 ):
     server, tree = api.under_test, LfsTree(tmp_path / "tree", version)
@@ -104,7 +104,7 @@ def test_a_move_by_push_warns_with_commands_that_bring_the_files(
     }
     bare = "export GIT_DIR=.git; " if way == "mirror" else ""
     moved = run(bare + moves[way], "clone")
-    assert moved.returncode == 0, moved.stderr
+    assert (moved.returncode, "LFS files are missing" in moved.stderr) == (1, True), moved.stderr
     [advice] = re.findall("remote: warning: .*`(.*)`", moved.stderr)
     done = run(
         advice.replace("OLD_URL", "$OLD_URL").replace("NEW_URL", "${NEW_URL%.git}.git"), "clone"
@@ -112,3 +112,5 @@ def test_a_move_by_push_warns_with_commands_that_bring_the_files(
     assert done.returncode == 0, done.stderr
     for content in (b"old", b"new", b"side"):
         assert Lfs(server.address, path).download(content) == content
+    again = run(bare + moves[way].rpartition("&& ")[2], "clone")
+    assert again.returncode == 0, again.stderr

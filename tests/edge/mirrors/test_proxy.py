@@ -116,7 +116,7 @@ def test_each_kind_of_call_passes_the_proxy(api, edge, client, far, proxy, work,
     work.commit("first", {"a.bin": pointer(b"lost")})
     bare_clone(work.path, bare)
     work.git("-C", str(bare), "config", "http.receivepack", "true")
-    assert "serves no LFS" in imported(api, path, url).lfs.warning
+    assert "serves no LFS" in imported(api, path, url, lfs="LFS_IMPORT_MODE_TRY").lfs.warning
     assert connections() >= 2
     work.git("push", api.under_test.url(path), "main:copy")
     known = KnownFiles(are_checked=False, accepted_loss=b"", note_unchecked=AsyncMock())

@@ -13,7 +13,7 @@ from support.fake_tier import EVICTS
 from support.git import git, refs_in, refs_of
 from support.importing import answer, configure
 from support.lfs_http import Lfs
-from support.lfs_pointers import pointer
+from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.waiting import eventually
 
 import quorepo
@@ -134,7 +134,7 @@ class Pushing:
 
     def push(self, files):
         self.old.work.commit("more", files)
-        self.old.work.git("push", self.old.here, "main")
+        self.old.work.git("push", WITHOUT_FILES, self.old.here, "main")
 
     def sync(self):
         return self._cli("sync", self.old.path)
@@ -170,7 +170,7 @@ def test_a_push_mirror_is_incomplete_until_the_remote_has_its_lfs_files(api, old
 def test_an_admin_accepts_exactly_the_files_that_a_remote_lacks(old, cli):
     old.client.repositories.create(old.path)
     old.work.commit("large", {"a.bin": pointer(b"lost")})
-    old.work.git("push", old.here, "main")
+    old.work.git("push", WITHOUT_FILES, old.here, "main")
     copy, url = empty_remote(old)  # it serves no LFS
     old.client.mirrors.add(old.path, url, "push")
     assert cli("sync", old.path).exit_code == 7
@@ -180,13 +180,13 @@ def test_an_admin_accepts_exactly_the_files_that_a_remote_lacks(old, cli):
     assert cli("sync", old.path).exit_code == 0
 
     old.work.commit("larger", {"b.bin": pointer(b"lost later")})
-    old.work.git("push", old.here, "main")
+    old.work.git("push", WITHOUT_FILES, old.here, "main")
     assert cli("sync", old.path).exit_code == 7
 
 
 def test_a_new_push_mirror_sends_the_files_of_commits_that_the_remote_has(api, old, pushing):
     pushing.push({"a.bin": pointer(b"old")})
-    old.work.git("push", api.under_test.url(f"{old.path}-copy"), "main")
+    old.work.git("push", WITHOUT_FILES, api.under_test.url(f"{old.path}-copy"), "main")
     pushing.here.upload(b"old")
 
     pushing.add()

@@ -13,7 +13,7 @@ import pytest
 from support.edge import edge_config, running_edge
 from support.git import ENVIRONMENT, clone, git, refs_of
 from support.lfs_http import Lfs
-from support.lfs_pointers import pointer
+from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.raw_http import request
 from support.waiting import eventually
 
@@ -237,7 +237,7 @@ def test_a_request_whose_packs_are_evicted_loads_them_again(api, server, tier, c
 
 def test_lfs_files_are_loaded_singly(server, tier, work, path):
     work.commit("files", {"a.bin": pointer(b"a"), "b.bin": pointer(b"b")})
-    work.git("push", server.url(path), "main")
+    work.git("push", WITHOUT_FILES, server.url(path), "main")
     lfs = Lfs(server.address, path)
     lfs.upload(b"a")
     lfs.upload(b"b")

@@ -68,6 +68,8 @@ class Owner:
     """Works in a thread until it is told to finish. The same seed makes the same choices, as long
     as nothing depends on when something happened."""
 
+    commits_pointers = False  # of Git LFS
+
     def __init__(
         self, cluster: Cluster, name: str, seed: int, folder: Path, object_format: str = "sha1"
     ) -> None:
@@ -190,7 +192,11 @@ class Owner:
         self._fetch(path)
         bundle = self._folder / f"{self.name}.bundle"
         git("bundle", "create", "--quiet", str(bundle), "--all", cwd=self._mirror(path))
-        self._decided(lambda c, r: c.imports.from_bundle(new_path, bundle, request_id=r))
+        self._decided(
+            lambda c, r: c.imports.from_bundle(
+                new_path, bundle, allow_missing_lfs=self.commits_pointers, request_id=r
+            )
+        )
         self._note_import(path, new_path)
 
     def _import_from_a_node(self, path: str, new_path: str) -> None:

@@ -85,6 +85,8 @@ class Keeper(Hoarder):
 class Team(Keeper):
     """Lands commits in one repository, merges forks with LFS files into it, and reads files."""
 
+    commits_pointers = True
+
     def _step(self):
         path = f"{self.name}/app"
         if not self.owned:

@@ -12,6 +12,7 @@ import pytest
 from support.access import add_user
 from support.git import WorkTree, clone
 from support.lfs_http import Lfs, named
+from support.lfs_pointers import WITHOUT_FILES
 from support.ref_names import accepting_all_names
 from support.repositories.packing import git_bytes
 from support.state.damage import flip_bit
@@ -533,7 +534,7 @@ def test_a_recent_moment_waits_for_the_archive(site, app, oids, monkeypatch):
 def test_a_copy_gets_the_lfs_files_of_its_moment(site, work, app, oids):
     elsewhere = "version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {size}\n"
     work.commit("of another server", {"old.bin": elsewhere.format(**named(b"not here"))})
-    site.push(work, app)
+    work.git("push", WITHOUT_FILES, site.api.under_test.url(app), "main")
     files, address = [b"", b"small", os.urandom(600_000)], site.api.under_test.address
     for content in files:
         Lfs(address, app).upload(content)

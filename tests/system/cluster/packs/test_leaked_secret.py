@@ -11,7 +11,7 @@ import pytest
 from support.demo import Demo
 from support.git import ENVIRONMENT, clone, git, refs_of
 from support.lfs_http import lfs_at
-from support.lfs_pointers import pointer
+from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.pasting import paste, shell_blocks
 from support.waiting import eventually
 
@@ -48,7 +48,7 @@ def leak(demo, work, tmp_path):
     url, lfs = demo.url("n1", APP), lfs_at(demo, "n1", APP)
     work.commit("first", {"kept.bin": pointer(b"kept")})
     commit = work.commit("leak", {"config": SECRET})
-    work.git("push", url, "main", "main:refs/tags/v1")
+    work.git("push", WITHOUT_FILES, url, "main", "main:refs/tags/v1")
     lfs.upload(b"kept")
     lfs.upload(SECRET)
     work.commit("large", {"key.bin": pointer(SECRET), "large": os.urandom(200_000) + SECRET})

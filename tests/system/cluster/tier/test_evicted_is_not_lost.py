@@ -12,7 +12,7 @@ from support.demo import Demo
 from support.git import WorkTree, clone, refs_of
 from support.git_lfs import ATTRIBUTES
 from support.lfs_http import lfs_at
-from support.lfs_pointers import pointer
+from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.waiting import PATIENCE_S, eventually
 
 import quorepo
@@ -97,7 +97,7 @@ def test_voters_load_to_check_a_consolidation_and_a_prune(demo, client, work, tm
 def test_every_reader_of_files_loads_a_cold_repository_with_lfs(demo, client, work, tmp_path):
     files = {name: name.encode() * 1000 for name in ("first", "second")}
     work.commit("first", {".gitattributes": ATTRIBUTES, "first.bin": pointer(files["first"])})
-    work.git("push", demo.url("n1", "lfs"), "main")
+    work.git("push", WITHOUT_FILES, demo.url("n1", "lfs"), "main")
     lfs_at(demo, "n1", "lfs").upload(files["first"])
     client.repositories.fork("lfs", "lfs-fork")
     lfs_at(demo, "n1", "lfs-fork").upload(files["second"])

@@ -46,24 +46,29 @@ def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
 
 
 @pytest.mark.parametrize(
-    ("config", "count"),
+    ("config", "is_elsewhere"),
     [
-        (b"[lfs]\nurl = https://other/lfs\n", 0),
-        (b'[remote "origin"]\nlfsUrl = https://here.too/lfs\n', 0),
-        (b"[lfs]\nurl = https://other/lfs\npushurl = https://here/app.git/info/lfs\n", 1),
-        (b"[lfs]\nurl = http://n2:7420/app.git/info/lfs\n", 1),
-        (b"[lfs]\nurl = https://ada@HERE:443/app.git/info/lfs\n", 1),
-        (b"[lfs]\nurl = http://n2:74201/app.git/info/lfs\n", 0),
-        (b"[lfs]\nfetchexclude = *\n", 1),
-        (b"[lfs\nurl = https://other/lfs\n", 1),
+        (b"[lfs]\nurl = https://other/lfs\n", True),
+        (b'[remote "origin"]\nlfsUrl = https://here.too/lfs\n', True),
+        (b"[lfs]\nurl = https://other/lfs\npushurl = https://here/app.git/info/lfs\n", False),
+        (b"[lfs]\nurl = http://n2:7420/app.git/info/lfs\n", False),
+        (b"[lfs]\nurl = https://ada@HERE:443/app.git/info/lfs\n", False),
+        (b"[lfs]\nurl = http://n2:74201/app.git/info/lfs\n", True),
+        (b'[remote "upstream"]\nlfsUrl = https://other/lfs\n', False),
+        (b"[lfs]\npushurl = ssh://git@SSH.here:7422/app.git\n", False),
+        (b"[lfs]\nurl = git@ssh.here:team/app.git\n", False),
+        (b"[lfs]\nurl = git+ssh://[::1]/app.git\n", False),
+        (b"[lfs]\nurl = git@ssh.here.too:app.git\n", True),
+        (b"[lfs]\nurl = https://ssh.here/app.git/info/lfs\n", True),
+        (b"[lfs]\nfetchexclude = *\n", False),
+        (b"[lfs\nurl = https://other/lfs\n", False),
     ],
 )
-def test_pointers_for_another_server_do_not_count(commits, config, count):
+def test_pointers_for_another_server_are_marked(commits, config, is_elsewhere):
     tip = commits.add({".lfsconfig": config, "a.bin": pointer(b"a")})
-    [found] = commits.run(
-        FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], ["https://here", "http://n2:7420"])
-    )
-    assert found.count == count
+    own = ["https://here", "http://n2:7420", "ssh://ssh.here:7422", "ssh://[::1]:7422"]
+    [found] = commits.run(FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], own))
+    assert (found.count, found.is_elsewhere) == (1, is_elsewhere)
 
 
 def test_a_file_counts_as_changed_where_a_new_commit_differs_from_all_its_parents(commits):

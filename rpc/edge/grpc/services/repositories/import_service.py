@@ -30,6 +30,7 @@ from quorepo.rpc.edge.imports.lfs_import import LfsMode
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.request_context import current_request
@@ -46,12 +47,14 @@ PB = import_pb2
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _WAIT_S_MAX = 600.0
 _PACK_HEADER_BYTES = 12
+_ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _MESSAGE_CHARACTERS_MAX = 1000
 _ASK_S = 5.0  # for another node to say what it knows
 _NAME_IN_URL = re.compile(r"https?://[^?#]*/([\w-]{1,60})(?:\.git)?/?")
 _OfOperation = PB.GetOperationRequest | PB.WaitOperationRequest | PB.CancelOperationRequest
 _LFS_MODES: dict[int, LfsMode] = {
-    PB.LFS_IMPORT_MODE_UNSPECIFIED: "try",
+    PB.LFS_IMPORT_MODE_UNSPECIFIED: "existing",
+    PB.LFS_IMPORT_MODE_TRY: "try",
     PB.LFS_IMPORT_MODE_REQUIRE: "require",
     PB.LFS_IMPORT_MODE_SKIP: "skip",
 }
@@ -68,6 +71,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
 
     def __init__(
         self,
+        directory: Directory,
         disk: DiskReserve,
         folder_targets: FolderTargets,
         guard: Guard,
@@ -80,6 +84,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         limits: StorageLimits,
         node: NodeSection,
     ) -> None:
+        self._cluster = directory
         self._disk = disk
         self._folder_targets = folder_targets
         self._guard = guard
@@ -109,7 +114,11 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 on_bytes = self._metrics.bytes_received.labels("bundle").inc
                 idle_s = self._limits.request_idle_s
                 incoming = Incoming(request.chunks(), idle_s, on_bytes)
-                made = await self._from_bundle(path, origin, incoming)
+                # Below that level, the caller could not ask for an exception.
+                refuses = (
+                    not header.allow_missing_lfs and self._cluster.level >= _ALLOW_MISSING_LEVEL
+                )
+                made = await self._from_bundle(path, origin, incoming, refuses_pointers=refuses)
                 log_fields["bytes"] = incoming.received_bytes
         return PB.CreateRepositoryFromBundleResponse(
             path=made.path, revision=revision_of(made.revision)
@@ -126,7 +135,9 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 ctx.warn(warning)
         return path
 
-    async def _from_bundle(self, path: str, origin: Origin, incoming: Incoming) -> Made:
+    async def _from_bundle(
+        self, path: str, origin: Origin, incoming: Incoming, *, refuses_pointers: bool
+    ) -> Made:
         limits = self._limits
         parser = BundleHeaderParser(
             refs_max=limits.refs_per_push_max, ref_name_bytes_max=limits.ref_name_bytes_max
@@ -149,7 +160,12 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
             ):
                 return await self._new.make_empty(path, content, origin)
             return await self._new.make(
-                path, content, upload.path, origin, _no_progress, warns_of_pointers=True
+                path,
+                content,
+                upload.path,
+                origin,
+                _no_progress,
+                pointers="refuse" if refuses_pointers else "warn",
             )
 
     async def ImportRepository(
