@@ -7,6 +7,7 @@ not know how files are stored.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import re
 from contextlib import AbstractAsyncContextManager
@@ -19,6 +20,7 @@ from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
+from quorepo.rpc.edge.http.checked_files import CheckedFiles, RawLfsFile
 from quorepo.rpc.edge.http.lfs_endpoint import RETRY_AFTER_S, LfsEndpoint, answer
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.sendfile import send_file
@@ -67,6 +69,7 @@ class _Batch(msgspec.Struct):
 class LfsTransfers:
     """The HTTP handlers of Git LFS batch requests, uploads and downloads."""
 
+    checked_files: CheckedFiles
     endpoint: LfsEndpoint
     files: LfsFiles
     tokens: TransferTokens
@@ -178,13 +181,13 @@ class LfsTransfers:
         ):
             part = asked_range(request, file.size)
             if part is None:
-                return await self._send(request, file, range(file.size), 200, _FILE_HEADERS)
+                return await self._send(request, path, file, range(file.size), 200, _FILE_HEADERS)
             if not part:
                 refusal = answer({"message": f"the file has only {file.size} bytes"}, 416)
                 refusal.headers.update(content_range(part, file.size))
                 return refusal
             range_header = content_range(part, file.size)
-            return await self._send(request, file, part, 206, _FILE_HEADERS | range_header)
+            return await self._send(request, path, file, part, 206, _FILE_HEADERS | range_header)
 
     def _open(self, request: web.Request, path: str) -> AbstractAsyncContextManager[OpenFile]:
         oid, given = checked_oid(request.match_info["oid"]), request.query.get("confirmed", "")
@@ -195,6 +198,7 @@ class LfsTransfers:
     async def _send(
         self,
         request: web.Request,
+        path: str,
         file: OpenFile,
         part: range,
         status: int,
@@ -206,16 +210,28 @@ class LfsTransfers:
             metric.inc(size_bytes)
             count_sent(size_bytes)
 
-        if file.held is not None and request.method == "GET":
+        # git-lfs hashes what it receives, and would time out while a huge file is checked here.
+        checks_itself = request.headers.get("User-Agent", "").startswith("git-lfs/")
+        if checks_itself and file.held is not None and request.method == "GET":
             sent(len(part))
             return web.Response(
                 body=file.held[part.start : part.stop], status=status, headers=headers
             )
+
         response = web.StreamResponse(status=status, headers=headers)
         response.content_length = len(part)
-        await response.prepare(request)
-        if request.method == "GET":
+        if request.method != "GET":
+            await response.prepare(request)
+        elif checks_itself:
+            await response.prepare(request)
             await send_file(request, response, file, part, sent)
+        else:
+            checked = await self.checked_files.read(RawLfsFile.of(path, file), part)
+            async with contextlib.aclosing(checked.pieces) as pieces:
+                async for piece in pieces:
+                    await response.prepare(request)  # only now, so that earlier damage gives 500
+                    await response.write(piece)
+                    sent(len(piece))
         return response
 
 

@@ -56,7 +56,7 @@ class OpenFile:
 
     def __init__(self, layout: GroupLayout, oid: bytes, size: int) -> None:
         """Blocks. Raises DamagedPack if the file is gone or has another size."""
-        self._layout, self._oid, self.size = layout, oid, size
+        self.layout, self.oid, self.size = layout, oid, size
         self.held: bytes | None = None  # a small file is read at once, and closed
         # A thread may outlive a cancelled reader, and must not meet a descriptor that was reused.
         self._lock = threading.Lock()
@@ -78,7 +78,7 @@ class OpenFile:
 
     def note_use(self, queue: CheckQueue) -> None:
         """Asks for a check of the file, because only the client hashes what is sent."""
-        layout, oid, size = self._layout, self._oid, self.size
+        layout, oid, size = self.layout, self.oid, self.size
         name = lfs_name(oid)
         queue.note(name, layout, size, lambda: [StoredFile(layout.lfs_path(oid), size, oid, name)])
 
@@ -145,8 +145,8 @@ class OpenFile:
 
     def _lost(self) -> DamagedPack:
         """Has the scrub fetch the file from another node."""
-        note_unreadable(self._layout, lfs_name(self._oid))
+        note_unreadable(self.layout, lfs_name(self.oid))
         return DamagedPack(
-            f"this node's copy of LFS file {self._oid.hex()} is lost or damaged",
+            f"this node's copy of LFS file {self.oid.hex()} is lost or damaged",
             next_step="try again in a minute, or use another node",
         )

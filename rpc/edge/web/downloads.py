@@ -21,6 +21,13 @@ from aiohttp import web
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
+from quorepo.rpc.edge.http.checked_files import (
+    CheckedFiles,
+    RawFile,
+    RawLfsFile,
+    RawObject,
+    unchecked_charset,
+)
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.archives import Archive, bring_lfs_files, lfs_contents
@@ -33,13 +40,6 @@ from quorepo.rpc.edge.request.http_streams import reset_unless_completed, stream
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
-from quorepo.rpc.edge.web.checked_files import (
-    CheckedFiles,
-    RawFile,
-    RawLfsFile,
-    RawObject,
-    unchecked_charset,
-)
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
@@ -70,6 +70,7 @@ class Downloads:
     """
 
     blob_chunks: BlobChunks
+    checked_files: CheckedFiles
     commits: VisibleCommits
     heads: ComparedHeads
     history: HistoryReads
@@ -83,7 +84,6 @@ class Downloads:
 
     def __post_init__(self) -> None:
         self._substituting: KeptAnswers[bool] = KeptAnswers(self.memory, _KEPT_BYTES)
-        self._checked = CheckedFiles(self.memory)
 
     def routes(self) -> list[Route]:
         endings = b".patch", b".diff"
@@ -149,7 +149,7 @@ class Downloads:
                 files.transfer_slots.take("download"),
                 files.open_in(view, pointer.oid) as file,
             ):
-                yield RawLfsFile(view, pointer.oid, file.size, file)
+                yield RawLfsFile.of(view.path, file)
 
     @contextlib.asynccontextmanager
     async def _object(
@@ -173,7 +173,7 @@ class Downloads:
             response.headers.update(described(await unchecked_charset(file)))
             return response
 
-        checked = await self._checked.read(file, part)
+        checked = await self.checked_files.read(file, part)
         response.headers.update(described(checked.charset))
         async with contextlib.aclosing(checked.pieces) as pieces:
             return await _sent(page, response, await anext(pieces), pieces)

@@ -61,6 +61,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
     previews = MergePreviews(history, api, parts.config.node)
     downloads = Downloads(
         blob_chunks=parts.blob_chunks,
+        checked_files=parts.checked_files,
         commits=parts.visible_commits,
         heads=heads,
         history=history,

@@ -17,7 +17,7 @@ from support.other_clients import installed
 from support.pages import Browser
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.web import checked_files
+from quorepo.rpc.edge.http import checked_files
 from quorepo.storage.disk.unreadable_packs import expire_open_files, take_unreadable
 from quorepo.storage.packs.pack_set import PackSet
 
@@ -194,6 +194,24 @@ def test_a_file_is_hashed_once_and_only_for_a_body(stored, hashed):
     for start, stop in ((0, 1), (262_143, 262_145), (262_144, 524_288), (999_999, LARGE_BYTES)):
         assert stored.get(Range=f"bytes={start}-{stop - 1}").body == stored.content[start:stop]
     assert sum(hashed) == LARGE_BYTES
+
+
+@pytest.mark.parametrize("size", [100_000, 1_000_000])
+def test_the_lfs_protocols_url_gives_curl_no_damaged_byte(api, work, path, size):
+    stored = Stored(api.under_test, work, path, "lfs", size)
+    stored.raw = f"/{path}.git/info/lfs/objects/{oid(stored.content).hex()}"
+    middle = size // 2
+    stored.flip()
+    assert [stored.get().status, stored.get(Range=f"bytes={middle}-").status] == [500, 500]
+    assert take_unreadable(stored.layout)
+
+    stored.repair()
+    assert curl(f"http://{stored.server.address}{stored.raw}") == (0, stored.content)
+    resumed = stored.get(Range=f"bytes={middle}-")
+    assert (resumed.status, resumed.body) == (206, stored.content[middle:])
+
+    stored.flip()  # after the check
+    assert curl(f"http://{stored.server.address}{stored.raw}")[0] != 0
 
 
 def test_git_lfs_waits_for_no_check(api, work, path, hashed):

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Hashable
 from concurrent.futures import ThreadPoolExecutor
 
 from quorepo.rpc.edge.lfs.content import OpenFile
@@ -22,7 +22,8 @@ from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.storage.caches import BytesCache
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.charsets import charset_of
@@ -41,10 +42,15 @@ _threads = ThreadPoolExecutor(4, "check")
 class RawLfsFile:
     """An open LFS file, not yet checked."""
 
-    view: RepositoryView
+    repository: str  # its path; a check that others shared would tell what they have stored
+    layout: GroupLayout
     oid: bytes
     size: int
     file: OpenFile
+
+    @classmethod
+    def of(cls, repository: str, file: OpenFile) -> RawLfsFile:
+        return cls(repository, file.layout, file.oid, file.size, file)
 
     def new_hash(self) -> Hash:
         return hashlib.sha256()
@@ -55,7 +61,7 @@ class RawLfsFile:
 
     async def report_damage(self) -> DamagedPack:
         """Asks the scrub for a repair, and returns the reader's error."""
-        return damaged_lfs_file(self.view.layout, self.oid)
+        return damaged_lfs_file(self.layout, self.oid)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,6 +74,14 @@ class RawObject:
     type_name: bytes
     blob_chunks: BlobChunks
     states: States
+
+    @property
+    def repository(self) -> str:
+        return self.view.repository_id
+
+    @property
+    def layout(self) -> GroupLayout:
+        return self.view.layout
 
     def new_hash(self) -> Hash:
         return self.view.object_format.new_hash(b"%s %d\0" % (self.type_name, self.size))
@@ -150,7 +164,8 @@ class CheckedFiles:
     """Checks raw files, and remembers the checksums of their blocks. Lives in the event loop."""
 
     def __init__(self, memory: MemoryCaches) -> None:
-        self._checks: KeptAnswers[_Check] = KeptAnswers(memory, _KEPT_BYTES)
+        self._checks: BytesCache[Hashable, _Check] = BytesCache(memory.limit(_KEPT_BYTES))
+        memory.on_erasure(self._checks.clear)
 
     async def read(self, file: RawFile, part: range) -> Checked:
         """Returns a part of a file once the whole file has matched its id.
@@ -174,7 +189,7 @@ class CheckedFiles:
 
     def _check_of(self, file: RawFile) -> _Check:
         # After a repair, an unfinished check may have hashed bytes of the damaged copy.
-        key = file.view.repository_id, file.oid, file.size, healed_ns(file.view.layout)
+        key = file.repository, file.oid, file.size, healed_ns(file.layout)
         check = self._checks.get(key)
         if check is None or check.has_met_damage:
             check = _Check(file)
