@@ -34,7 +34,7 @@ class LfsContents(Struct):
             raise NotFound(
                 f"the repository lacks the LFS file of {shown!r}",
                 next_step="run `git lfs push --all REMOTE` in a clone that has the file, or take "
-                "the archive with the pointers",
+                "the archive with the pointers (--no-lfs; in a URL, ?lfs=false)",
             )
         return LfsContent(GroupLayout(self.data_dir, self.group), pointer)
 

@@ -97,8 +97,28 @@ def test_a_file_is_read_in_the_place_of_its_pointer(client, endpoint, store, pat
     assert client.blobs.file(path, "text", lfs=True).data == b"x" * 200
     run = runner(tmp_path, endpoint)
     assert run("file", "get", path, "a.bin", "--lfs").stdout_bytes == LARGE
-    run("repo", "archive", path, str(tmp_path / "a.zip"), "--lfs")
-    assert unpacked([(tmp_path / "a.zip").read_bytes()], "zip")["a.bin"] == LARGE
+
+
+def test_the_command_archives_pointers_only_when_asked(api, endpoint, store, path, tmp_path):
+    store({"a.bin": pointer(b"art")})
+    run, file = runner(tmp_path, endpoint), tmp_path / "a.zip"
+
+    def archived(*options):
+        assert run("repo", "archive", path, str(file), *options).exit_code == 0
+        return unpacked([file.read_bytes()], "zip")["a.bin"]
+
+    failed = run("repo", "archive", path, str(file))
+    assert (failed.exit_code != 0, "--no-lfs" in failed.stderr, file.exists()) == (
+        True,
+        True,
+        False,
+    )
+    Lfs(api.under_test.address, path).upload(b"art")
+    assert [archived(), archived("--lfs"), archived("--no-lfs")] == [
+        b"art",
+        b"art",
+        pointer(b"art"),
+    ]
 
 
 def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path):
