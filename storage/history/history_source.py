@@ -373,13 +373,14 @@ class History:
 
     def need(self, oid: bytes) -> None:
         """Checks an id that a caller gave. Raises NotFound when the revision does not have the
-        object, or when it is a commit or a tag that the refs of a fork never reached."""
-        if oid not in self.objects or (
-            self.reached is not None
-            and self.objects.object_type(oid) not in (TREE, BLOB)
-            and not self.reached([oid])
-        ):
+        object, or when no ref that counts for this caller reached it."""
+        if not self.nameable([oid]):
             raise NotFound(f"object {oid.hex()} does not exist")
+
+    def nameable(self, oids: Collection[bytes]) -> set[bytes]:
+        """Returns the `oids` that are stored, and that this caller may read by their ids."""
+        stored = {oid for oid in oids if oid in self.objects}
+        return self.reached(stored) if self.reached and stored else stored
 
 
 class _Including(History):

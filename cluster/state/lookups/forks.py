@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 
@@ -21,13 +22,20 @@ def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
 
 
 def ref_values(
-    connection: Connection, repository_id: str, after: int | None, since_ms: int
+    connection: Connection,
+    repository_id: str,
+    after: int | None,
+    since_ms: int,
+    hidden: tuple[bytes, ...] = (),
 ) -> set[bytes]:
     """The ids that refs and a detached HEAD have, or had after `since_ms`.
 
     `after`: the caller knows the ids up to this revision counter, so these may be left out.
+    `hidden`: the refs at or below these names do not count.
     """
-    query = "SELECT old_oid, new_oid FROM ref_changes WHERE repository_id = ?1 AND counter > ?2"
+    query = (
+        "SELECT name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?1 AND counter > ?2"
+    )
     cut = repository_cut(connection, repository_id)
     if after is None or (cut is not None and cut.counter > after):
         check_rows(connection, "repositories", repository_id)
@@ -35,13 +43,15 @@ def ref_values(
 
         # A fork's first refs have no row in the history until they move.
         query += (
-            " UNION ALL SELECT oid, NULL FROM refs WHERE repository_id = ?1"
-            " UNION ALL SELECT detached_head, NULL FROM repositories WHERE repository_id = ?1"
+            " UNION ALL SELECT name, oid, NULL FROM refs WHERE repository_id = ?1"
+            " UNION ALL SELECT x'', detached_head, NULL FROM repositories WHERE repository_id = ?1"
         )
     first = counter_at(connection, repository_id, since_ms) if since_ms else 0
     check_history(connection, "ref_changes", repository_id, max(after or 0, first))
     rows = connection.execute(query, (repository_id, max(after or 0, first)))
-    return {oid for row in rows for oid in row if oid}
+    ranges = at_or_below(*hidden)
+    shown = (oids for name, *oids in rows if not any(low <= name < end for low, end in ranges))
+    return {oid for oids in shown for oid in oids if oid}
 
 
 def pushed_packs(connection: Connection, repository_id: str) -> set[bytes]:

@@ -437,6 +437,7 @@ class Logins:
             limits=self._limits(issuer, claims),
             # `login` refreshes its token early, and a removed person must get no extra time.
             expires_ms=int(claims.exp * 1000) + (0 if issuer.client_id else _GRACE_MS),
+            issued_ms=int(claims.iat * 1000),
             label=claimed_label(dict(claims), issuer.name_claim),
             is_replicated=True,
             proof=proof,
@@ -487,6 +488,7 @@ class Logins:
             minted_by=maker.user,
             limits=(*maker.limits, *(r.limit()._replace(is_minted=True) for r in claims.reach)),
             expires_ms=claims.exp * 1000,
+            issued_ms=claims.iat * 1000,
             is_replicated=True,
             proof=proof,
         )

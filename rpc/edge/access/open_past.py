@@ -5,7 +5,8 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.policy_kinds import PAST
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
-from quorepo.rpc.edge.access.grants import grants_on, is_public, may
+from quorepo.rpc.edge.access.access_times import granted_since_ms, moves_of
+from quorepo.rpc.edge.access.grants import granted_role, grants_on, is_public, may
 from quorepo.rpc.edge.access.path_limits import bans_on
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
@@ -13,6 +14,8 @@ from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
 _CLOSED, _TO_READERS, _TO_ANYONE = "closed", "open to readers", "open to anyone"
 # A grace lasts one to two of these. It ends in steps, so that one walk serves all reads of a step.
 _GRACE_STEP_MS = 300_000
+# The time of all readers whose access is older than the repository, so that they share a walk.
+SINCE_CREATION_MS = 1
 
 
 def is_past_open(directory: Directory, resource: Resource) -> bool:
@@ -29,31 +32,56 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
     return is_open and not bans_on(directory, resource, "close_past")
 
 
-def readable_since_ms(directory: Directory, identity: Identity, resource: Resource) -> int:
-    """The time after which a ref must have reached a commit for this reader to get it by its id.
-    0: any time counts."""
-    if may(directory, identity, "write", resource) or not directory.is_in_use:
+def readable_since_ms(
+    directory: Directory, identity: Identity, resource: Resource, created_ms: int
+) -> int:
+    """The time after which a visible ref must have reached an object for this reader to get it by
+    its id. 0: the caller may read the past. `created_ms` is the repository's."""
+    if may(directory, identity, "write", resource):
         return 0
-    lacks_own_right = not _reads_by_own_right(directory, identity, resource)
-    if not (lacks_own_right or bans_on(directory, resource, "close_past")):
-        return 0
+    grace_ms = (directory.now_ms() // _GRACE_STEP_MS - 1) * _GRACE_STEP_MS
+    if not directory.is_in_use:
+        return grace_ms if grace_ms >= created_ms else SINCE_CREATION_MS
     if is_past_open(directory, resource):
         return 0
-    since_ms = (directory.now_ms() // _GRACE_STEP_MS - 1) * _GRACE_STEP_MS
-    if not lacks_own_right:
-        return since_ms
-    # The grace is for running fetches. A reader who relies on public access began none while the
-    # repository was private.
-    return max([since_ms, *directory.rows(access.publications, resource.scopes, since_ms)])
+
+    times = _own_access_times(directory, identity, resource, grace_ms)
+    has_own_right = bool(times)
+    if not has_own_right or is_public(directory, resource):
+        # The grace is for running fetches. A reader who relies on public access began none while
+        # the repository was private.
+        publications = directory.rows(access.publications, resource.scopes, grace_ms)
+        times.append(max([grace_ms, *publications]))
+
+    since_ms = min(times)
+    if not has_own_right or bans_on(directory, resource, "close_past"):
+        return max(since_ms, grace_ms)
+    return since_ms if since_ms >= created_ms else SINCE_CREATION_MS
 
 
-def _reads_by_own_right(directory: Directory, identity: Identity, resource: Resource) -> bool:
+def _own_access_times(
+    directory: Directory, identity: Identity, resource: Resource, grace_ms: int
+) -> list[int]:
+    """Returns since when the caller has read by its role, and since when by its grants, as far as
+    it does. `grace_ms` stands for a time that is unknown."""
     if not identity.is_within_limits("read", resource):
-        return False
-    return identity.role != "none" or any(
-        grant.subject != ANYONE and grant.role != "none"
-        for grant in directory.remembered(grants_on, directory, identity.account, resource)
-    )
+        return []
+
+    # Whoever holds a signed token has had access at least since it was issued.
+    holder_ms = grace_ms
+    if 0 < identity.issued_ms < grace_ms:
+        moved_ms = [move.time_ms for move in moves_of(directory, resource)]
+        holder_ms = min(grace_ms, max([identity.issued_ms, *moved_ms]))
+    times = [holder_ms] if identity.role != "none" else []
+
+    grants = directory.remembered(grants_on, directory, identity.account, resource)
+    if any(grant.subject != ANYONE and grant.role != "none" for grant in grants):
+        since_ms = directory.remembered(granted_since_ms, directory, identity.account, resource)
+        since_ms = since_ms or holder_ms
+        # A writer's read-only token is for somebody else, such as a contractor or a job.
+        is_delegated = granted_role(directory, identity, resource) != "read"
+        times.append(max(since_ms, holder_ms) if is_delegated else since_ms)
+    return times
 
 
 def past_change(resource: Resource, *, is_open: bool, to_anyone: bool) -> ChangeAccess:

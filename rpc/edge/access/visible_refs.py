@@ -2,8 +2,8 @@
 
 Owns what a view without them is, and the refusal to change them. Must not know any service. A
 hidden ref is not there for others: not by its name, not in a list, not in a count and not as HEAD.
-What only such a ref reaches is still an object of the repository, which the API shows by its id;
-git clients do not get it (`storage/git/builder/reachability.py`).
+The API shows what only such a ref reaches by its id, to callers who may read the past. git clients
+do not get it (`storage/git/builder/reachability.py`).
 """
 
 from __future__ import annotations
@@ -72,6 +72,7 @@ class _Visible(DerivedView):
         super().__init__(whole)
         self._without = hidden
         self.since_ms = since_ms
+        self.uncounted_refs = hidden if since_ms else ()
         if hidden:
             self.hides_refs = True
             self.refs = _Refs(whole.refs, hidden)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection
 from typing import TypeVar
 
@@ -12,20 +14,28 @@ from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.tables.fork_reach import FindReached
+from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.git.builder.reached_job import FindReached
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
+from quorepo.storage.processes.tasks import log_failure, shielded
 
 _T = TypeVar("_T")
+
+_WALK_S = 1.0  # of one job
 
 
 class ForkWalks:
     """Decides which stored objects the refs of a fork ever reached."""
 
-    def __init__(self, queries: Queries, reads: Reads, metrics: EdgeMetrics) -> None:
+    def __init__(
+        self, queries: Queries, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits
+    ) -> None:
         self._queries = queries
         self._reads = reads
         self._metrics = metrics
+        self._limits = limits
 
     async def with_long_walks(self, view: RepositoryView, read: Callable[[], _T]) -> _T:
         """Runs `read` in a reader thread. If it needs a long walk to tell what a fork reaches, a
@@ -43,18 +53,37 @@ class ForkWalks:
             await self._ask_worker(view.foreign.own if view.foreign else view, oids)
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
+        """Has workers decide the objects in short jobs, and keeps their answers."""
         reads = self._reads
         values, repository = await reads.states.in_thread(
             lambda: (reads.forks.values(view), view.describe())
         )
         assert values is not None
-        job = FindReached(values, oids)
-        reached = await self._queries.run(job, repository, query_on=view.path)
-        self._metrics.queries.labels(FindReached.name, "worker").inc()
-        await reads.states.in_thread(lambda: reads.forks.remember(view, oids, reached))
+        ends_at = time.monotonic() + self._limits.worker_timeout_s
+        job, verdicts = FindReached(values, oids, _WALK_S), dict[bytes, bool]()
+        while job.oids:
+            if time.monotonic() > ends_at:
+                raise LimitExceeded(
+                    "checking the object ids took longer than limits.worker_timeout_s",
+                    limit="limits.worker_timeout_s",
+                    next_step="try again, which resumes the check, or name a commit and a path",
+                )
+            # Cancelling a job kills its worker, so each retry would begin the walk again.
+            task = asyncio.create_task(self._queries.run(job, repository, query_on=view.path))
+            try:
+                verdicts |= await shielded(task)
+            except asyncio.CancelledError:
+                log_failure(task, "abandoned walk")
+                raise
+            self._metrics.queries.labels(FindReached.name, "worker").inc()
+            job = FindReached(values, [oid for oid in oids if oid not in verdicts], _WALK_S, True)
+        await reads.states.in_thread(lambda: reads.forks.remember(view, verdicts))
 
-    async def unreached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """The commits and tags among `oids` that a fork stores and its refs never reached."""
+    async def unreached(
+        self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
+    ) -> set[bytes]:
+        """The commits and tags among `oids` that a fork stores and its refs never reached; with
+        `with_contents` also the trees and files."""
         if not view.row.forked_from or not oids:
             return set()
 
@@ -62,7 +91,7 @@ class ForkWalks:
             packs, guarded = view.packs, set()
             for oid in oids:
                 charge(0)
-                if oid in packs and packs.object_type(oid) not in (TREE, BLOB):
+                if oid in packs and (with_contents or packs.object_type(oid) not in (TREE, BLOB)):
                     guarded.add(oid)
             return guarded - self._reads.forks.reached(view, guarded)
 
@@ -76,7 +105,7 @@ class ForkWalks:
         Pushed objects are allowed because a restore and a push in parts send their objects first
         and set refs later.
         """
-        found = await self.unreached(view, oids)
+        found = await self.unreached(view, oids, with_contents=True)
         if not found:
             return found
         digests = await self._reads.states.in_group(

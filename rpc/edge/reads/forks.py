@@ -52,7 +52,7 @@ class _Fork:
         self.counter: int | None = None  # `values` are complete up to this revision
         self.values: set[bytes] = set()
         self.reach = ReachabilityWalk()
-        # By object: None if a worker found it reached, else the counter up to which it is not.
+        # By object: None if it is known to be reached, else the counter up to which it is not.
         self.answers: dict[bytes, int | None] = {}
 
 
@@ -78,8 +78,8 @@ class Forks:
 
     def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
         """Returns the stored `oids` that a fork's refs reach or reached. Raises NeedsLongWalk."""
-        known = self._fork(view).reach.found
-        if all(oid in known for oid in oids):
+        fork = self._fork(view)
+        if all(oid in fork.reach.found or fork.answers.get(oid, 0) is None for oid in oids):
             return set(oids)
         reader, steps = CommitReader(view.packs), itertools.count()
 
@@ -95,15 +95,22 @@ class Forks:
             raise NeedsLongWalk(open_oids)
         return {oid for oid, verdict in verdicts.items() if verdict}
 
-    def remember(self, view: RepositoryView, asked: Collection[bytes], reached: set[bytes]) -> None:
+    def remember(self, view: RepositoryView, verdicts: Mapping[bytes, bool]) -> None:
         """Keeps a worker's answer."""
         with self._current(view) as fork:
             if len(fork.answers) > _ANSWERS_MAX:
                 fork.answers.clear()
-            for oid in asked:
+            for oid, is_reached in verdicts.items():
                 known = fork.answers.get(oid, 0)
-                is_reached = oid in reached or known is None
-                fork.answers[oid] = None if is_reached else max(known or 0, view.row.counter)
+                is_known = is_reached or known is None
+                fork.answers[oid] = None if is_known else max(known or 0, view.row.counter)
+
+    def note_reached(self, view: RepositoryView, oid: bytes) -> None:
+        """Keeps an object that a caller has found by its path, so that reading it needs no walk."""
+        answers = self._fork(view).answers
+        if len(answers) > _ANSWERS_MAX:
+            answers.clear()
+        answers[oid] = None
 
     def _fork(self, view: RepositoryView) -> _Fork:
         key = view.repository_id, _epoch(view)
@@ -124,7 +131,9 @@ class Forks:
             if fork.counter is None or fork.counter < view.row.counter:
                 give_up()
                 values = self._readers[view.group].read(
-                    lambda state: ref_values(state, view.history_id, fork.counter, view.since_ms)
+                    lambda state: ref_values(
+                        state, view.history_id, fork.counter, view.since_ms, view.uncounted_refs
+                    )
                 )
                 if view.is_apart:  # the state does not have its refs
                     values.update(filter(None, (*view.refs.values(), view.row.detached_head)))
@@ -137,7 +146,7 @@ class Forks:
 
 
 def _epoch(view: RepositoryView) -> tuple[int, ...]:
-    return view.row.incarnation, view.row.prune_epoch, view.since_ms
+    return view.row.incarnation, view.row.prune_epoch, view.since_ms, len(view.uncounted_refs)
 
 
 def _verdict(

@@ -188,6 +188,11 @@ class HistoryReads:
         stored = {oid for oid in oids if oid in own.packs} - checked
         return checked | (self._reads.forks.reached(own, stored) if own.hides_unreached else stored)
 
+    def note_reached(self, view: RepositoryView, oid: bytes) -> None:
+        """Notes an object below a revision of the view, which its caller may name next."""
+        if view.hides_unreached and not view.foreign:
+            self._reads.forks.note_reached(view, oid)
+
     async def read(
         self,
         view: RepositoryView,

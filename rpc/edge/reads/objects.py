@@ -97,16 +97,14 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
     )
 
 
-def blob_size(view: RepositoryView, oid: bytes) -> int:
+def blob_size(history: History, view: RepositoryView, oid: bytes) -> int:
     """Bytes of a blob.
 
     Raises:
-        NotFound: no such object; in a fork also a commit or a tag, which may be the source's alone.
+        NotFound: no such object, or the caller may not read it by its id.
         InvalidArgument: another kind of object.
     """
-    kind = view.packs.object_type(oid) if oid in view.packs else None
-    if view.hides_unreached and kind not in (BLOB, TREE):
-        raise NotFound(f"object {oid.hex()} is not in {view.path!r}, or is no blob")
+    kind = view.packs.object_type(oid) if history.nameable([oid]) else None
     if kind is None:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
     if kind != BLOB:

@@ -128,10 +128,11 @@ class RepositoryView:
         self.is_apart = False  # a preview, which the state does not have
         self.history_id = self.row.repository_id  # of the repository whose past refs count
         self.since_ms = 0  # only the refs after this time count for the caller of the API
+        self.uncounted_refs: tuple[bytes, ...] = ()  # prefixes of the refs that never count for it
 
     @property
     def hides_unreached(self) -> bool:
-        """Whether commits and tags that no ref reached are hidden: in a fork or a closed past."""
+        """Whether objects that no ref reached are hidden: in a fork, and from a reader."""
         return bool(self.row.forked_from or self.since_ms)
 
     @property

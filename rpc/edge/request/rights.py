@@ -128,6 +128,7 @@ class Identity:
     by_forge: bool = False  # a forge has admitted the caller
     meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden
     label: str = ""  # a readable name from a token's claim; only for display
+    issued_ms: int = dataclasses.field(default=0, compare=False)  # of a signed token; 0: unknown
 
     @property
     def reads_all(self) -> bool:

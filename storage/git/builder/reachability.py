@@ -199,6 +199,19 @@ class VisibleObjects:
             return True
         if not isinstance(oid, bytes) or oid not in objects:
             return False
+        if self.finds_by_packs(oid):
+            return True
+        if objects.object_type(oid) in (COMMIT, TAG):
+            return False
+        self._has_all_trees = not self._is_found_by(self._full_walk, oid)
+        return not self._has_all_trees
+
+    def finds_by_packs(self, oid: bytes) -> bool:
+        """Whether a stored object is found without reading all trees. For a commit or a tag, False
+        is final."""
+        objects = self._reader.objects
+        if oid in self._found:
+            return True
 
         if not self._has_all_trees:
             self._found.update(self._read_ahead.advance())
@@ -226,8 +239,7 @@ class VisibleObjects:
                 self._pack_walks[pack] = _contents(objects, trees, pack.find)
             if self._is_found_by(self._pack_walks[pack], oid):
                 return True
-        self._has_all_trees = not self._is_found_by(self._full_walk, oid)
-        return not self._has_all_trees
+        return False
 
     def _is_found_by(self, walk: Iterator[list[bytes]], oid: bytes) -> bool:
         for step in walk:

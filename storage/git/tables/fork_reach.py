@@ -21,7 +21,7 @@ from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
-from quorepo.storage.workers.jobs import Job, JobContext
+from quorepo.storage.workers.jobs import JobContext
 
 _WALKS_CACHED_MAX = 64
 _OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each
@@ -142,26 +142,19 @@ class Without(PackSet):
 _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_MAX)
 
 
-def reached_in_worker(
-    context: JobContext, objects: PackSet, values: RefValues
-) -> Callable[[bytes], bool]:
-    """Tells whether `values` reach a stored object. Resumes the walk of this worker's last job."""
+def walk_of_worker(context: JobContext, values: RefValues) -> ReachabilityWalk:
+    """Returns the walk from `values`, as far as this worker's earlier jobs have taken it."""
     key = (context.repository.key, values.epoch)
     reach = _walks.pop(key, None) or ReachabilityWalk()
     trim(_walks, _OBJECTS_CACHED_MAX, lambda walk: len(walk.found))
     _walks[key] = reach
     reach.add(values.oids)
-    reader = CommitReader(objects)
+    return reach
+
+
+def reached_in_worker(
+    context: JobContext, objects: PackSet, values: RefValues
+) -> Callable[[bytes], bool]:
+    """Tells whether `values` reach a stored object. Resumes the walk of this worker's last job."""
+    reach, reader = walk_of_worker(context, values), CommitReader(objects)
     return lambda oid: reach.has(reader, oid)
-
-
-class FindReached(Job[set[bytes]]):
-    """The job that finds which of the stored objects `oids` a fork's ref `values` reach."""
-
-    name = "reached"
-    values: RefValues
-    oids: list[bytes]
-
-    def run(self, context: JobContext) -> set[bytes]:
-        is_reached = reached_in_worker(context, context.repository.open(), self.values)
-        return set(filter(is_reached, self.oids))

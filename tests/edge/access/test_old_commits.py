@@ -1,12 +1,12 @@
-"""Who still gets a commit that a force push took back, by git and by the API, and for how long."""
+"""Who still gets what a force push took back, by git and by the API, and for how long."""
 
 import pytest
-from support.access import add_user, grant, mint, rename, unique
+from support.access import add_user, grant, mint, rename, revoke, unique
 from support.git import git
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.reads import forks
+from quorepo.rpc.edge.reads import fork_walks, forks
 from quorepo.v1 import lfs_pb2
 
 MINUTE_MS = 60_000
@@ -20,6 +20,7 @@ class Repository:
         work.commit("second", {"README": "hello again\n"})
         self.secret = work.commit("oops", {"key": self.path})
         self.blob = work.git("rev-parse", "HEAD:key").stdout.strip()
+        self.tree = work.git("rev-parse", "HEAD^{tree}").stdout.strip()
         work.git("push", "-q", api.under_test.url(self.path), "main")
 
     def take_back(self):
@@ -45,18 +46,28 @@ class Repository:
         outcomes = self.fetches(token, self.secret)
         outcomes |= self.fetches(token, self.blob, "--filter=blob:none")
         if token:
-            with quorepo.Client(self.endpoint, token=token) as client:
-                assert client.commits.get(self.path, self.first).oid == self.first
-                for read in (
-                    lambda: client.blobs.file(self.path, "key", self.secret),
-                    lambda: client.commits.get(self.path, self.secret[:10]),
-                    lambda: list(client.commits.list(self.path, self.secret)),
-                    lambda: list(client.blobs.list(self.path, self.secret)),
-                ):
-                    try:
-                        outcomes.add(bool(read()))
-                    except errors.NotFound:
-                        outcomes.add(False)
+            outcomes.add(self.api_gives_secret(token))
+        [outcome] = outcomes
+        return outcome
+
+    def api_gives_secret(self, token):
+        outcomes, path = set(), self.path
+        with quorepo.Client(self.endpoint, token=token) as client:
+            assert client.commits.get(path, self.first).oid == self.first
+            for read in (
+                lambda: client.blobs.get(path, self.blob),
+                lambda: list(client.blobs.read(path, self.blob)),
+                lambda: not next(client.blobs.batch(path, [self.blob])).missing,
+                lambda: list(client.commits.tree(path, self.tree)),
+                lambda: client.blobs.file(path, "key", self.secret),
+                lambda: client.commits.get(path, self.secret[:10]),
+                lambda: list(client.commits.list(path, self.secret)),
+                lambda: list(client.blobs.list(path, self.secret)),
+            ):
+                try:
+                    outcomes.add(bool(read()))
+                except errors.NotFound:
+                    outcomes.add(False)
         [outcome] = outcomes
         return outcome
 
@@ -124,3 +135,54 @@ def test_an_admin_opens_the_past_to_outsiders_or_closes_it_to_readers(api, clien
     assert not client.repositories.get(app.path).past_open
     with pytest.raises(errors.PermissionDenied, match="closes the past"):
         client.repositories.update(app.path, past_open=True)
+
+
+def test_a_reader_gets_only_what_refs_have_reached_since_its_grant(api, app, later):
+    early, returning = (add_user(api, "read", app.path) for _ in range(2))
+    revoke(api, returning.user, app.path)
+    app.take_back()
+    late = add_user(api, "read", app.path)
+    for reader in (early, returning):
+        grant(api, reader.user, "read", app.path)
+    assert not app.gives_secret(late.token)
+    later(11)
+    assert [app.api_gives_secret(one.token) for one in (early, returning)] == [True, False]
+    assert not app.api_gives_secret(mint(api, app.path))  # an admin's token for somebody else
+
+
+def test_access_begins_with_the_last_change_that_was_needed_for_it(api, client, app):
+    folder, other, group = app.path.removesuffix("app"), f"{unique('other')}/", f"@{unique('g')}"
+    member, excluded, disabled, purged = (add_user(api, "read", folder) for _ in range(4))
+    joiner, neighbour = add_user(api), add_user(api, "read", other)
+    grant(api, group, "read", folder)
+    grant(api, excluded.user, "none", app.path)
+    client.users.disable(disabled.user)
+    client.access.revoke(purged.user, "/", all_below=True)
+    app.take_back()
+
+    for user in (member, joiner):
+        client.users.add_to_group(group, user.user)
+    revoke(api, member.user, folder)
+    revoke(api, excluded.user, app.path)
+    client.users.enable(disabled.user)
+    grant(api, purged.user, "read", folder)
+    users = (member, joiner, excluded, disabled, purged)
+    assert [app.api_gives_secret(user.token) for user in users] == [True] + [False] * 4
+
+    grant(api, member.user, "read", other)
+    rename(api, app.path, f"{other}app")
+    app.path = f"{other}app"
+    assert [app.api_gives_secret(user.token) for user in (member, neighbour)] == [True, False]
+
+
+def test_a_refusal_takes_many_short_jobs_and_a_path_takes_none(api, app, monkeypatch):
+    app.take_back()
+    walks = api.under_test.edge.metrics.queries.labels("reached", "worker")._value
+    monkeypatch.setattr(fork_walks, "_WALK_S", 0)
+    with quorepo.Client(app.endpoint, token=add_user(api, "read", app.path).token) as reader:
+        before = walks.get()
+        assert reader.blobs.file(app.path, "README").data == b"hello again\n"
+        assert walks.get() == before
+        with pytest.raises(errors.NotFound):
+            reader.blobs.get(app.path, app.blob)
+        assert walks.get() > before + 1

@@ -1,4 +1,4 @@
-"""The users of a fork find no commit or tag that the fork's refs never reached."""
+"""The users of a fork find no object that the fork's refs never reached."""
 
 import base64
 import hashlib
@@ -145,6 +145,18 @@ def test_every_call_answers_as_for_a_missing_object(client, source, fork):
         lambda oid: operations.rebase(fork, "main", oid, committer=ANN),
     ):
         assert refusal(call, source.secret) == refusal(call, source.tag) == refusal(call, "1" * 40)
+
+
+def test_unreached_trees_and_files_answer_as_missing_ones(client, source, fork):
+    tree, blob = source.oid("gone^{tree}"), source.oid("gone:key")
+    for call in (
+        lambda oid: client.blobs.get(fork, oid),
+        lambda oid: list(client.commits.tree(fork, oid)),
+        lambda oid: client.operations.create_tag(fork, "new", oid),
+        lambda oid: client.refs.update(fork, [RefUpdate("refs/tags/new", oid, expected_oid=None)]),
+    ):
+        assert refusal(call, tree) == refusal(call, blob) == refusal(call, "1" * 40)
+    assert client.blobs.get(fork, source.oid(f"{source.old}:README")).data == b"old\n"
 
 
 def test_a_forged_page_token_names_no_unreached_commit(api, source, fork):

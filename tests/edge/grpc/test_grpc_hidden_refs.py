@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
+from support.access import add_user
 from support.api.api_methods import REVISIONS, ask, good, reads, variants
 from support.edge import TOKEN
 from support.git import WorkTree
@@ -241,3 +242,20 @@ def test_a_view_of_a_writer_is_not_remembered_for_an_admin(api: Api) -> None:
     listing = ref_pb2.ListRefsRequest(repository=PATH)
     counts = [len(api.call(api.refs.ListRefs, listing, t).refs) for t in (READER, TOKEN, READER)]
     assert counts == [2, 5, 2]
+
+
+def test_a_reader_cannot_name_what_only_a_hidden_ref_reaches(api: Api, work: WorkTree) -> None:
+    path, oid = f"{PATH}-ids", work.commit("kept", {"key": "SECRET"})
+    work.git("push", "-q", api.under_test.url(path), "main")
+    hide = ref_pb2.RefUpdate(name=HIDDEN, new_oid=oid, expected_old_oid="")
+    drop = ref_pb2.RefUpdate(name=b"refs/heads/main", new_oid="", expected_old_oid=oid)
+    work.git("checkout", "-q", "--orphan", "other")
+    work.commit("shown", {"key": "none"})
+    work.git("push", "-q", api.under_test.url(path), "other")
+    api.call(api.refs.SetHead, ref_pb2.SetHeadRequest(repository=path, branch=b"refs/heads/other"))
+    api.call(api.refs.UpdateRefs, ref_pb2.UpdateRefsRequest(repository=path, updates=[hide, drop]))
+
+    request = commit_pb2.GetCommitRequest(repository=path, commit=oid.encode())
+    late = add_user(api, "read", path).token
+    assert api.refused(api.commits.GetCommit, request, late).code == "NOT_FOUND"
+    assert api.call(api.commits.GetCommit, request, WRITER).commit.oid == oid

@@ -49,6 +49,7 @@ _INDEXES = {
     "troubled_mirrors": (formats.ACCESS_FORMAT, f"policies (scope) {TROUBLED_MIRRORS}"),
     "lock_owners": (formats.LFS_FORMAT, "lfs_locks (owner)"),
     "access_paths": (formats.ACCESS_FORMAT, "access_history (path)"),
+    "access_subjects": (formats.ACCESS_FORMAT, "access_history (subject, scope)"),
     "former_paths": (
         formats.ACCESS_FORMAT,
         "access_history (detail) WHERE action IN ('rename', 'release')",

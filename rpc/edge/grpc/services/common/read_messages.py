@@ -132,6 +132,11 @@ def tree_start(
         commit, tree = tree_of(history, view, revision, folder)
         return {"tree": tree.hex(), "commit": commit.hex() if commit else "", "after": ""}
     start = {name: str(token[name]) for name in ("tree", "commit", "after")}
+    if history.reached and start["commit"]:  # a commit is cheaper to check than a tree
+        [commit] = unhexed(history, [start["commit"]])
+        if tree_of(history, view, commit.hex().encode(), folder)[1].hex() != start["tree"]:
+            raise InvalidArgument("page_token is not a token of this service")
+        return start
     oids = unhexed(history, [start["tree"], *([start["commit"]] if start["commit"] else [])])
     for oid, kind in zip(oids, (TREE, COMMIT), strict=False):
         if history.objects.object_type(oid) != kind:

@@ -74,8 +74,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
 
         at_most = self._api.unary_bytes_max
 
-        def read() -> blob_pb2.GetBlobResponse:
-            size = objects.blob_size(view, oid)
+        def read(history: History) -> blob_pb2.GetBlobResponse:
+            size = objects.blob_size(history, view, oid)
             if size > at_most:
                 raise LimitExceeded(
                     f"blob {oid.hex()} has {size} bytes, api.unary_bytes_max is {at_most}",
@@ -89,7 +89,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 revision=revision_message(view),
             )
 
-        return await self._states.in_thread(read)
+        return await self._history.read(view, read)
 
     async def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: Context
@@ -98,7 +98,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
-        size = await self._states.in_thread(lambda: objects.blob_size(view, oid))
+        size = await self._history.read(view, lambda history: objects.blob_size(history, view, oid))
         pointer = None
         if request.lfs and size in POINTER_BYTES:
             blob = await self._states.in_thread(lambda: objects.read_blob(view, oid))
@@ -245,6 +245,12 @@ class _Batch:
         if any(item.path for item in request.items):
             self._root = tree_of(history, view, request.commit, b"")[1]
             history.expect([item.path for item in request.items])
+        self._oids = {
+            index: objects.parse_oid(view, item.oid, f"items[{index}].oid")
+            for index, item in enumerate(request.items)
+            if item.oid
+        }
+        self._nameable = history.nameable(self._oids.values())
 
     def next_blobs(self) -> list[_Response.Blob]:
         """Reads the next batch of blobs; small ones come with their content."""
@@ -264,12 +270,12 @@ class _Batch:
             if item.path:
                 oid = objects.entry_at(self._history, self._root, item.path).oid
             else:
-                oid = objects.parse_oid(self._view, item.oid, f"items[{index}].oid")
+                oid = self._oids[index]
         except NotFound:
             blob.missing = True
             return blob
         packs = self._view.packs
-        located = packs.locate(oid)
+        located = packs.locate(oid) if item.path or oid in self._nameable else None
         if located is None or packs.type_at(*located) != BLOB:
             blob.missing = True
             return blob

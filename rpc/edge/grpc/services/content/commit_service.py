@@ -215,6 +215,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
             if entry.type in (BLOB, TREE):
                 response.size = history.size(entry.oid)
+                self._history.note_reached(view, entry.oid)
             is_small = 0 < request.data_bytes_max >= response.size
             if entry.type == BLOB and is_small:
                 response.data = objects.read_blob(view, entry.oid)

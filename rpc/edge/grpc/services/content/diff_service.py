@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator
+from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
@@ -75,6 +76,25 @@ def comparison_of(
     # In a preview, attributes would let a pusher hide a change from a callback.
     comparison.applies_attributes = options.apply_attributes and not view.is_preview
     return ends, comparison
+
+
+def _check_trees(history: History, token: dict[str, Any]) -> None:
+    """Checks that the caller may read a page token's trees. Raises InvalidArgument, NotFound.
+
+    The token's commits and their parents vouch for them: a commit is cheaper to check than a tree,
+    and a tree of another repository can't be checked at all.
+    """
+    try:
+        commits = [bytes.fromhex(text) for text in token.get("commits", [])[:2]]
+    except (KeyError, TypeError, ValueError):
+        raise InvalidArgument("page_token is not a token of this service") from None
+
+    known = {"", history.empty_tree.hex()}
+    for oid in history.nameable([oid for oid in commits if len(oid) == history.hash_bytes]):
+        if history.objects.object_type(oid) == COMMIT:
+            line = (oid, *history.parents_of(oid)[:1])
+            known.update(history.root_of(each, COMMIT)[1].hex() for each in line)
+    unhexed(history, [token[name] for name in ("old", "new") if token[name] not in known])
 
 
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
@@ -152,10 +172,11 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
 
         def prepare(history: History) -> queries.Changes:
             if token is None:
-                _, comparison = comparison_of(history, view, api, diff_range, request.options)
+                ends, comparison = comparison_of(history, view, api, diff_range, request.options)
+                start["commits"] = [oid.hex() for oid in (ends.base, ends.head) if oid]
             else:
-                start["offset"] = token["offset"]
-                unhexed(history, [token[name] for name in ("old", "new") if token[name]])
+                start.update(offset=token["offset"], commits=token.get("commits", []))
+                _check_trees(history, token)
                 old, new = bytes.fromhex(token["old"]), bytes.fromhex(token["new"])
                 comparison = _comparison(old, new, api, request.options)
             start.update(old=comparison.old.hex(), new=comparison.new.hex())

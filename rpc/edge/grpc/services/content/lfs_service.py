@@ -9,6 +9,7 @@ from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.cluster.state.machine.lookups.locks import LockRow, locks_from
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.open_past import SINCE_CREATION_MS
 from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.common.byte_streams import ByteRequest
@@ -58,7 +59,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
         view = await self.views.open(context, request.repository, request.consistency)
         # An id opens its file, also one that only a hidden or a former ref reaches.
-        if view.hides_refs or view.since_ms:
+        if view.hides_refs or view.since_ms > SINCE_CREATION_MS:
             raise PermissionDenied(
                 "with git.hidden_refs, only an admin of / may list all LFS files"
                 if view.hides_refs
