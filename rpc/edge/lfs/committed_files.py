@@ -80,6 +80,8 @@ class CommittedFiles:
         job = FindPointers(packs, [made.oid], accepted)
         found = await self.workers.run(job, own.describe(), self.limits.worker_timeout_s)
         sizes = await self.lfs_files.sizes(source, [pointer.oid for pointer in found])
+        for oid in await self.lfs_files.withheld(source, list(sizes)):  # the caller's own pointers
+            del sizes[oid]
         files = [LfsFile(one.oid, one.size) for one in found if sizes.get(one.oid) == one.size]
         await self._store(
             own, ref, made, files, lambda file: self.lfs_files.copy(source, own, file)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import TypeVar
 
 from quorepo.cluster.state.lookups.forks import pushed_packs
+from quorepo.cluster.state.machine.lookups.lfs import LfsRow
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.query_workers import Queries
@@ -16,10 +18,14 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.git.builder.reached_job import FindReached
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.maintenance.odd_pointers import FindOddPointers
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
 from quorepo.storage.processes.tasks import log_failure, shielded
+from quorepo.storage.workers.jobs import Job
 
 _T = TypeVar("_T")
 
@@ -68,16 +74,65 @@ class ForkWalks:
                     limit="limits.worker_timeout_s",
                     next_step="try again, which resumes the check, or name a commit and a path",
                 )
-            # Cancelling a job kills its worker, so each retry would begin the walk again.
-            task = asyncio.create_task(self._queries.run(job, repository, query_on=view.path))
-            try:
-                verdicts |= await shielded(task)
-            except asyncio.CancelledError:
-                log_failure(task, "abandoned walk")
-                raise
-            self._metrics.queries.labels(FindReached.name, "worker").inc()
+            decided = await self._run_to_end(job, repository, view.path)
+            verdicts.update(decided)
             job = FindReached(values, [oid for oid in oids if oid not in verdicts], _WALK_S, True)
         await reads.states.in_thread(lambda: reads.forks.remember(view, verdicts))
+
+    async def _run_to_end(self, job: Job[_T], repository: PackSetDescription, path: str) -> _T:
+        """Runs a job that a cancelled request lets finish. Cancelling a job kills its worker, so
+        each retry would begin the work again."""
+        task = asyncio.create_task(self._queries.run(job, repository, query_on=path))
+        try:
+            result = await shielded(task)
+        except asyncio.CancelledError:
+            log_failure(task, f"abandoned job {job.name}")
+            raise
+        self._metrics.queries.labels(job.name, "worker").inc()
+        return result
+
+    async def withheld_files(
+        self, view: RepositoryView, files: Mapping[bytes, LfsRow]
+    ) -> set[bytes]:
+        """Returns the LFS files that stored pointers name, but none that the view's refs reached.
+
+        A file without a pointer is not withheld, because its commits may live elsewhere. Nor is a
+        file that was uploaded to a fork, from those who may read the fork's past.
+        """
+        if not view.since_ms:
+            files = {
+                oid: row for oid, row in files.items() if row.arrived_ms <= view.row.created_ms
+            }
+        if not (view.hides_unreached and files and view.pack_rows):
+            return set()
+
+        pointers = {_pointer_id(view, row): oid for oid, row in files.items()}
+        named, reached = await self._named_and_reached(view, pointers)
+        if rest := [oid for oid in files if oid not in reached]:
+            repository = await self._reads.states.in_thread(view.describe)
+            pointers = await self._run_to_end(FindOddPointers(rest), repository, view.path)
+            named |= set(pointers.values())
+            reached |= (await self._named_and_reached(view, pointers))[1]
+        return named - reached
+
+    async def _named_and_reached(
+        self, view: RepositoryView, pointers: Mapping[bytes, bytes]
+    ) -> tuple[set[bytes], set[bytes]]:
+        """Returns the files of the stored pointers, and those of the reached ones. `pointers` maps
+        blob ids to LFS ids."""
+
+        def find() -> tuple[set[bytes], set[bytes]]:
+            stored = []
+            for blob in pointers:
+                charge(0)
+                if blob in view.packs:
+                    stored.append(blob)
+            reached = self._reads.forks.reached(view, stored)
+            return {pointers[blob] for blob in stored}, {pointers[blob] for blob in reached}
+
+        with contextlib.suppress(TooMuchWork):
+            return at_once(find, ReadBudget())
+        return await self.with_long_walks(view, find)
 
     async def unreached(
         self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
@@ -117,3 +172,9 @@ class ForkWalks:
             return {oid for oid in found if all(pack.find(oid) is None for pack in packs)}
 
         return await self._reads.states.in_thread(unsent)
+
+
+def _pointer_id(view: RepositoryView, file: LfsRow) -> bytes:
+    """The id of the blob that git-lfs writes for a file."""
+    blob = Pointer(file.oid, file.size).blob()
+    return hashlib.new(view.object_format.value, b"blob %d\0%b" % (len(blob), blob)).digest()

@@ -58,7 +58,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         after = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
         view = await self.views.open(context, request.repository, request.consistency)
-        # An id opens its file, also one that only a hidden or a former ref reaches.
+        # An id confirms guessed content, also of a file that only a hidden or a former ref reaches.
         if view.hides_refs or view.since_ms > SINCE_CREATION_MS:
             raise PermissionDenied(
                 "with git.hidden_refs, only an admin of / may list all LFS files"

@@ -1,0 +1,49 @@
+"""An id opens no LFS file that only commits name which the caller may not read."""
+
+import pytest
+from support.access import add_user, grant
+from support.lfs_http import Lfs, named
+from support.lfs_pointers import pointer
+
+KEPT, SECRET, ODD, UNNAMED = FILES = b"kept", b"secret", b"oddly named", b"never named"
+
+
+@pytest.fixture
+def app(api, path, work):
+    """`main` points to KEPT in an unusual spelling, and `gone` also to SECRET and ODD."""
+    for content in FILES:
+        Lfs(api.under_test.address, path).upload(content)
+    work.commit("kept", {"kept.bin": pointer(KEPT) + b"\n"})
+    work.git("checkout", "-q", "-b", "gone")
+    work.commit("gone", {"secret.bin": pointer(SECRET), "odd.bin": pointer(ODD) + b"\n"})
+    work.git("checkout", "-q", "main")
+    work.git("push", "-q", api.under_test.url(path), "main", "gone")
+    return path
+
+
+def readable(lfs):
+    """The files that a batch offers. A download without a batch must agree."""
+    offered = [code == "link" for code in lfs.codes("download", *FILES)]
+    targets = [f"/{lfs.path}/info/lfs/objects/{named(content)['oid']}" for content in FILES]
+    assert [lfs.ask("GET", each, None, lfs.headers).status == 200 for each in targets] == offered
+    return {content for content, is_offered in zip(FILES, offered, strict=True) if is_offered}
+
+
+def test_a_reader_gets_no_file_that_was_removed_before_its_grant(api, client, app):
+    early = add_user(api, "read", app)
+    client.operations.delete_branch(app, "gone")
+    late, writer = add_user(api, "read", app), add_user(api, "write", app)
+    for user, files in ((early, FILES), (late, (KEPT, UNNAMED)), (writer, FILES)):
+        assert readable(Lfs(api.under_test.address, app, user.token)) == set(files)
+
+
+@pytest.fixture
+def fork(api, client, app):
+    """The LFS API of a fork of `main`, for its writer."""
+    path, user = client.repositories.fork(app, f"{app}-fork", only="main").path, add_user(api)
+    grant(api, user.user, "write", path)
+    return Lfs(api.under_test.address, path, user.token)
+
+
+def test_a_fork_serves_no_file_that_its_refs_never_reached(fork):
+    assert readable(fork) == {KEPT, UNNAMED}
