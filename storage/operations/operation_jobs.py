@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
-from quorepo.storage.git.tables.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.git.builder.reached_job import Reached
+from quorepo.storage.git.tables.fork_reach import RefValues, Without
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
@@ -215,11 +216,11 @@ class Operate(Job[Made | Conflicts]):
             )
 
     def _usable(self, own: JobContext) -> PackSet:
-        """Returns the stored objects, without the commits and tags that a fork never reached."""
+        """Returns the stored objects, without those that a fork never reached."""
         stored = own.repository.open()
         if self.fork is None:
             return stored
-        return Without(stored, reached_in_worker(own, stored, self.fork))
+        return Without(stored, Reached(own, stored, self.fork))
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload), self.folder]

@@ -9,7 +9,8 @@ from pathlib import Path
 from msgspec import Struct, structs
 
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git.tables.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.git.builder.reached_job import Reached
+from quorepo.storage.git.tables.fork_reach import RefValues, Without
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -39,9 +40,10 @@ class Ingest(Job[Ingested]):
     tips: Sequence[Tip]
     fsck: Mapping[str, str] | None = None
     each_ref: bool = False  # refuse single refs instead of the whole pack
-    fork: RefValues | None = None  # the push must send the commits and tags that these do not reach
+    fork: RefValues | None = None  # the push must send the objects that these do not reach
     held: bytes = b""  # the pack, if no file has it
     copy_of: Path | None = None  # the file that has the pack, and that must stay as it is
+    near: Sequence[bytes] = ()  # values of the fork's refs that the push probably builds on
 
     def run(self, context: JobContext) -> Ingested:
         return self.against(context.repository.open(), context)
@@ -51,7 +53,7 @@ class Ingest(Job[Ingested]):
         refused: dict[bytes, str] = {}
         usable = None
         if self.fork is not None:
-            usable = Without(existing, reached_in_worker(context, existing, self.fork))
+            usable = Without(existing, Reached(context, existing, self.fork, self.near))
         pack = ingest_pack(
             self.upload,
             context.repository.layout,

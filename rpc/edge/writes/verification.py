@@ -36,6 +36,7 @@ from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.verify.ingest_job import Ingest, Ingested, IngestSeveral
 from quorepo.storage.workers.worker_pool import WorkerPool
 
+_NEAR_REFS_MAX = 4  # of a push to a fork, whose trees are searched first
 _SHARED_PUSHES_MAX = 32  # in one job
 _SHARED_TIPS_MAX = 100  # of a push that shares a job
 _SHARED_TIMEOUT_S = 5.0  # after that each push gets a job of its own, with the full time
@@ -222,6 +223,9 @@ class Verification:
             fork = await reads.states.in_thread(lambda: reads.forks.values(view))
 
         job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork, held=held)
+        if view is not None and fork is not None:
+            names = [*(name for name, _ in self._tips[:_NEAR_REFS_MAX]), view.head]
+            job.near = [view.refs[name] for name in names if name in view.refs]
         try:
             done = await self._verifier.ingest(job, target, self._on_progress)
         except CorruptPack as error:

@@ -1,15 +1,97 @@
-"""The job that decides which stored objects a caller may name by their ids."""
+"""Decides in a worker which stored objects a caller may name by their ids."""
 
 from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Sequence
+from functools import cached_property
 
 from quorepo.storage.git.builder.reachability import VisibleObjects
-from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.git.tables.fork_reach import RefValues, walk_of_worker
-from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.workers.jobs import Job, JobContext
+
+_NEAR_TREES_MAX = 256
+
+
+class Reached:
+    """Tells whether the ref `values` reach a stored object, by the cheapest proof first.
+
+    A push mostly names what is in the trees that it changes, so those of the commits `near` are
+    read first. These commits must be among `values`. The packs' tables come next, and then the walk
+    through all trees, which the worker's jobs share.
+    """
+
+    def __init__(
+        self, context: JobContext, objects: PackSet, values: RefValues, near: Sequence[bytes] = ()
+    ) -> None:
+        self.reader = CommitReader(objects)
+        self.walk = walk_of_worker(context, values)
+        self._objects = objects
+        self._values = values
+        self._commits = near
+        self._near: set[bytes] = set()
+        self._unread: dict[bytes, None] = {}  # the trees among `_near` that were not asked for
+        self._last_tree: bytes | None = None  # the unread tree that was last asked for
+        self._reads_left = _NEAR_TREES_MAX
+
+    def __call__(self, oid: bytes) -> bool:
+        return self.is_confirmed(oid) or self.walk.has(self.reader, oid)
+
+    def is_confirmed(self, oid: bytes) -> bool:
+        """Whether the object is known to be reached without more of the walk."""
+        if oid in self._near:
+            if self._unread.pop(oid, False) is None:
+                self._last_tree = oid
+            return True
+        if oid in self.walk.found:
+            return True
+        if self._objects.object_type(oid) not in (TREE, BLOB):
+            return False
+
+        while oid not in self._near and self._read_near_tree():
+            pass
+        if oid in self._near:
+            return self.is_confirmed(oid)
+        if self._visible.finds_by_packs(oid):
+            self.walk.add([oid])
+        return oid in self.walk.found
+
+    @cached_property
+    def _visible(self) -> VisibleObjects:
+        tips = [oid for oid in self._values.oids if oid in self._objects]
+        return VisibleObjects(self.reader, tips)
+
+    def _read_near_tree(self) -> bool:
+        """Reads the next tree that a push may have changed. Returns False if there is none.
+
+        A tree that the push names as an entry is unchanged. One that it names as a delta's base is
+        changed, and its entries are asked for next.
+        """
+        if self._commits:
+            roots = (self.reader.get(oid).tree for oid in self.reader.roots(self._commits).commits)
+            self._unread = dict.fromkeys(roots)
+            self._near.update(self._unread)
+            self._commits = ()
+            return True
+        if not (self._reads_left and (self._last_tree or self._unread)):
+            return False
+
+        tree = self._last_tree or next(iter(self._unread))
+        self._unread.pop(tree, None)
+        self._last_tree = None
+        self._reads_left -= 1
+        pattern = tree_entry_pattern(self._objects.object_format.hash_bytes)
+        for mode, oid in pattern.findall(self._objects.get(tree)[1]):
+            if oid not in self._near and KIND_OF[mode] != COMMIT:
+                self._near.add(oid)
+                if KIND_OF[mode] == TREE:
+                    self._unread[oid] = None
+        return True
 
 
 class _TimeIsUp(Exception):
@@ -30,12 +112,9 @@ class FindReached(Job[dict[bytes, bool]]):
     resumes: bool = False  # an earlier job has tried the tables
 
     def run(self, context: JobContext) -> dict[bytes, bool]:
-        objects = context.repository.open()
-        reader, walk = CommitReader(objects), walk_of_worker(context, self.values)
-        unknown = [] if self.resumes else [oid for oid in self.oids if oid not in walk.found]
-        if contents := [oid for oid in unknown if objects.object_type(oid) in (TREE, BLOB)]:
-            visible = VisibleObjects(reader, [oid for oid in self.values.oids if oid in objects])
-            walk.add(filter(visible.finds_by_packs, contents))
+        reached = Reached(context, context.repository.open(), self.values)
+        is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed
+        verdicts = dict.fromkeys(filter(is_known, self.oids), True)
 
         ends_at, steps = time.monotonic() + self.walk_s, 0
 
@@ -45,8 +124,7 @@ class FindReached(Job[dict[bytes, bool]]):
                 raise _TimeIsUp
             steps += 1
 
-        verdicts = {oid: True for oid in self.oids if oid in walk.found}
         with contextlib.suppress(_TimeIsUp):
             for oid in self.oids:
-                verdicts[oid] = walk.has(reader, oid, spend)
+                verdicts[oid] = reached.walk.has(reached.reader, oid, spend)
         return verdicts

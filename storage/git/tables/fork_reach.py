@@ -125,7 +125,7 @@ class ReachabilityWalk:
 
 
 class Without(PackSet):
-    """A view of the pack set `whole` that hides commits and tags if `is_reached` returns False."""
+    """A view of the pack set `whole` that hides an object if `is_reached` returns False."""
 
     def __init__(self, whole: PackSet, is_reached: Callable[[bytes], bool]) -> None:
         super().__init__((), whole.object_format, whole._cache)
@@ -134,9 +134,7 @@ class Without(PackSet):
 
     def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
         located = self._whole.locate(oid)
-        if located is None or self.type_at(*located) in (TREE, BLOB) or self._is_reached(oid):
-            return located
-        return None
+        return located if located is not None and self._is_reached(oid) else None
 
 
 _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_MAX)
@@ -150,11 +148,3 @@ def walk_of_worker(context: JobContext, values: RefValues) -> ReachabilityWalk:
     _walks[key] = reach
     reach.add(values.oids)
     return reach
-
-
-def reached_in_worker(
-    context: JobContext, objects: PackSet, values: RefValues
-) -> Callable[[bytes], bool]:
-    """Tells whether `values` reach a stored object. Resumes the walk of this worker's last job."""
-    reach, reader = walk_of_worker(context, values), CommitReader(objects)
-    return lambda oid: reach.has(reader, oid)

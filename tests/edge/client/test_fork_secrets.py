@@ -235,6 +235,32 @@ def test_a_push_cannot_name_what_it_does_not_send(client, source, fork):
     assert "ok refs/tags/taken" in push(client, fork, source.old, pack_of())
 
 
+def test_a_push_cannot_name_an_unreached_tree_or_file(client, source, fork):
+    tree, blob = source.oid("gone^{tree}"), source.oid("gone:key")
+    delta = bytes([7, 7, 0x90, 7])  # all of the base
+
+    def entry(mode):
+        return lambda oid: whole(TREE, mode + b" a\0" + bytes.fromhex(oid))
+
+    def copy(oid):
+        base = bytes.fromhex(oid)
+        return source.old, pack_of(encode_header(REF_DELTA, 4) + base + zlib.compress(delta))
+
+    for secret, made in (
+        (tree, entry(b"40000")),
+        (blob, entry(b"100644")),
+        (blob, copy),
+        (blob, lambda oid: (oid, pack_of())),
+    ):
+        hidden, missing = (
+            push(client, fork, *made(oid)).replace(oid, "ID") for oid in (secret, "1" * 40)
+        )
+        assert hidden == missing
+        assert "ng refs/tags/taken" in hidden
+    old_file = source.oid(f"{source.old}:README")
+    assert "ok refs/tags/taken" in push(client, fork, *entry(b"100644")(old_file))
+
+
 def test_a_pusher_who_has_the_commit_may_push_it(api, client, source, fork):
     assert found(client, fork, source.secret, source.parent) == ["", ""]
     source.work.git("-c", "push.negotiate=true", "push", api.under_test.url(fork), "gone")
