@@ -17,6 +17,7 @@ from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.cached_disk import Stores
+from quorepo.internal.v1.core_pb2 import Safeguards
 from quorepo.storage.limits import StorageLimits
 
 
@@ -47,6 +48,7 @@ class CoreSettings:
     reserve_bytes: int
     reserve_inodes: int
     retention: Retention
+    safeguards: Safeguards
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
     preferred_leaders: tuple[str, ...] = ()

@@ -74,6 +74,7 @@ from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.cluster.state.machine.tombstones import deleted_before
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
+from quorepo.internal.v1.core_pb2 import Safeguards
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
@@ -143,6 +144,7 @@ class Sweeper:
         wipe_log: Callable[[int, int], Awaitable[None]] | None = None,
         settled_index: Callable[[int], Awaitable[int]] | None = None,
         member_pin: Callable[[LogExtent], int | None] = lambda extent: None,
+        safeguards: Callable[[], Safeguards] = Safeguards,
     ) -> None:
         """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
         drops the entries before an index, as far as no snapshot or backup needs them.
@@ -150,7 +152,9 @@ class Sweeper:
         `pause_left_s()`: how long time-based deletion still pauses; see `DeletionPause`.
         `writes_base(group)`: whether the backup is reading an earlier state's files. It may block.
         `wipe_log(group, index)` takes the dropped entries before an index off the disk.
-        `settled_index` and `member_pin` are those of `Compactor`."""
+        `settled_index` and `member_pin` are those of `Compactor`.
+        `safeguards()`: what the members keep, which may be more than `retention` says."""
+        self._safeguards = safeguards
         self._member_pin = member_pin
         self._settled_index = settled_index
         self._swept_evictions: dict[int, set[tuple[str, int, int]]] = {}  # by group
@@ -213,7 +217,7 @@ class Sweeper:
         `replaced_s_max` shortens the retention of the packs that a merge or a prune has replaced.
         """
         loop = asyncio.get_running_loop()
-        if not self._retention.sweep:
+        if not self._retention.sweep or self._safeguards().never_sweeps:
             layout = self._layouts[group]
             return await loop.run_in_executor(
                 None, self._sweep_uploads, layout, group, self._times(group)[1]
@@ -326,6 +330,9 @@ class Sweeper:
                 return 0
             return await self._sweep_found(group, found)
 
+    def _retired_s(self) -> float:
+        return max(self._retention.retired_s, self._safeguards().retired_retention_s)
+
     def _times(self, group: int) -> tuple[int, float]:
         """Returns the log time (ms) and the Unix time (s) by which retentions end. Both are 0
         during a pause, so that only purged and erased files go."""
@@ -338,7 +345,7 @@ class Sweeper:
         log_ms, now_s = self._times(group)
         # Even without a retention, a follower that lags for a moment should need no snapshot.
         age_ms = 1000 * min(settings.interval_s, _ENTRY_AGE_S_MIN)
-        horizon_ms = min(log_ms - 1000 * settings.retired_s, max(log_ms, 1000 * now_s) - age_ms)
+        horizon_ms = min(log_ms - 1000 * self._retired_s(), max(log_ms, 1000 * now_s) - age_ms)
 
         def search(raft: RaftGroup) -> int:
             def is_retained(index: int) -> bool:
@@ -475,7 +482,7 @@ class Sweeper:
 
         staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # first, so that the state read below has their removal
-        retention_ms = int(1000 * self._retention.retired_s)
+        retention_ms = int(1000 * self._retired_s())
 
         def query(connection: sqlite3.Connection) -> list[_Found]:
             horizon_ms = retention_horizon_ms(connection, log_ms, retention_ms)

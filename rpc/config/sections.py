@@ -512,7 +512,7 @@ class StorageSection(Section):
         ge=0,
         le=100 * 366 * 86_400.0,
         description="Seconds during which UndeleteRepository can restore a deleted repository. "
-        "The value of the node that received the deletion applies. 0: never.",
+        "The value at the time of the deletion applies. 0: never.",
     )
     quarantine_retention_s: float = Field(
         3600.0,

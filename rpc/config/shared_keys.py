@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import operator
 from pathlib import Path
 
+from quorepo.internal.v1.core_pb2 import Safeguards
 from quorepo.rpc.config.node_config import NodeConfig
 
 SHARED_KEYS = (
@@ -24,6 +26,20 @@ SHARED_KEYS = (
     *("ssh.host_key_files", "ssh.derived_host_keys"),
     *("ssh.ciphers", "ssh.macs", "ssh.key_exchanges"),
 )
+
+
+def safeguards_of(config: NodeConfig) -> Safeguards:
+    """Returns the values of the keys of which every node follows the strictest member."""
+    storage = config.storage
+    return Safeguards(
+        hidden_refs=config.git.hidden_refs,
+        never_sweeps=not storage.sweep,
+        never_prunes=not storage.prune,
+        retired_retention_s=storage.retired_retention_s,
+        undelete_retention_s=storage.undelete_retention_s,
+        prune_grace_s=storage.prune_grace_s,
+        history_retention_s=storage.history_retention_s or math.inf,
+    )
 
 
 def shared_digests(config: NodeConfig) -> dict[str, bytes]:

@@ -40,6 +40,7 @@ def _run() -> int:
     from quorepo.cluster.state.changes import Changes
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.config.sections import start_logging
+    from quorepo.rpc.config.shared_keys import safeguards_of
     from quorepo.rpc.node.enrol import tls_files
     from quorepo.storage.processes.garbage import freeze_imports
 
@@ -81,6 +82,7 @@ def _run() -> int:
                 scrub_interval_s=config.storage.scrub_interval_s,
                 scrub_bytes_per_s=config.storage.scrub_bytes_per_s,
             ),
+            safeguards=safeguards_of(config),
             limits=config.limits,
             preferred_leaders=config.cluster.preferred_leaders,
             serve_without_majority=config.git.serve_without_majority,

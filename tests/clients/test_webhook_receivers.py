@@ -44,7 +44,8 @@ def node(api):
 
 @pytest.fixture(scope="module")
 def bodies(node):
-    return GithubEvents(node.edge.history, node.edge.config.advertise, node.edge.config.api, ())
+    config = node.edge.config
+    return GithubEvents(node.edge.history, config.advertise, config.api, config.git)
 
 
 @pytest.fixture(scope="module")

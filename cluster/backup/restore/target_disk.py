@@ -39,6 +39,7 @@ _OLD_FILES = (
     "wrong-disk",
     "recovering",
     "clock-seen",
+    "safeguards.json",
     "directory-seen",
     "majority-seen",
 )

@@ -315,8 +315,8 @@ def info(path: str, settings: Settings) -> None:
 def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> None:
     """Deletes a repository. It can be restored for a limited time.
 
-    The path is freed immediately. The repository is kept for the storage.undelete_retention_s of
-    the node that you ask; `quorepo repo deleted` lists what you can restore.
+    The path is freed immediately. The repository is kept for storage.undelete_retention_s;
+    `quorepo repo deleted` lists what you can restore.
 
     \b
     Example:

@@ -60,6 +60,8 @@ class HistoryCuts:
         self._clock = clock
         self._node = node
         self._storage_config = storage_config
+        is_on = bool(storage_config.history_retention_s)
+        self._interval_s = storage_config.sweep_interval_s if is_on else 0
 
     async def cut(self, origin: Origin, before_ms: int) -> tuple[int, int]:
         """Deletes each group's history before `before_ms`. Returns the number of rows removed, and
@@ -94,9 +96,7 @@ class HistoryCuts:
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the job that deletes history older than `storage.history_retention_s`, if set."""
-        settings = self._storage_config
-        interval_s = settings.sweep_interval_s if settings.history_retention_s else 0
-        schedule = Schedule(self._node.data_dir, "history", interval_s)
+        schedule = Schedule(self._node.data_dir, "history", self._interval_s)
         job = BackgroundJob(
             "history", self._cut_old, schedule.poll_s, schedule=schedule,
             leader_of=GROUP_DIRECTORY, stops_first=True, hangs_after_s=math.inf,
@@ -106,7 +106,8 @@ class HistoryCuts:
     async def _cut_old(self) -> None:
         # Use log time, so that a jump of this node's clock does not shorten the retention.
         now_ms = await self._states.in_thread(self._states.newest_log_time_ms)
-        if await is_deletion_paused(self._core):
+        # Another member may keep everything.
+        if await is_deletion_paused(self._core) or not self._storage_config.history_retention_s:
             return
         before_ms = now_ms - int(self._storage_config.history_retention_s * 1000)
         waiting = await self._states.in_group(GROUP_DIRECTORY, waiting_since)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from quorepo.cluster.state.lookups.history import former_values
-from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.imports.fetching import (
     Ask,
@@ -62,7 +62,7 @@ class MirrorSender:
     workers: WorkerPool
     config: ImportsSection
     node: NodeSection
-    hidden: tuple[bytes, ...]
+    git: GitSection
 
     async def send(
         self,
@@ -88,8 +88,10 @@ class MirrorSender:
             if fresh.repository_id != view.repository_id:
                 raise Unavailable(f"{view.path} was renamed while its mirror ran")
 
+            hidden = self.git.hidden_prefixes
+
             def is_mirrored(name: bytes) -> bool:
-                return matches(name) and not is_hidden(name, self.hidden)
+                return matches(name) and not is_hidden(name, hidden)
 
             transfer = _Transfer(self, fresh, ask, listing, to, known)
             await transfer.run(is_mirrored, overwrite)

@@ -76,9 +76,7 @@ class Reads:
         states: States,
         tasks: Tasks,
         pack_cache: PackCache,
-        hidden_prefixes: tuple[bytes, ...] = (),
     ) -> None:
-        """`hidden_prefixes` are those of refs that git clients may not see."""
         self.loads = loads
         self.states = states
         self.results = StoredResults(states)
@@ -87,7 +85,7 @@ class Reads:
         self._nonblocking = states.nonblocking
         self.forks = Forks(memory, states.readers)
         self._pack_cache = pack_cache
-        self._hidden = hidden_prefixes
+        self._settings = states.member_settings
         self._peeled = PeeledCache(memory.limit(_PEELED_MAX))
         self._tables = {
             group: RefTables(reader, states.layout(group), pack_cache, self._peeled)
@@ -102,6 +100,10 @@ class Reads:
         # Set by the wiring, because `Past` needs the guard, and the guard needs this object.
         self.at_moment: Callable[[RepositoryView, Moment], Awaitable[RepositoryView]]
         self.sources: Sources  # likewise: mirrors write, and writes need this object
+
+    @property
+    def _hidden(self) -> tuple[bytes, ...]:
+        return self._settings.hidden_prefixes
 
     def job(self) -> BackgroundJob:
         """Returns the job that closes deleted packs, because only that frees their disk space."""
@@ -253,6 +255,8 @@ class Reads:
         return view
 
     async def _find_here(self, path: str) -> RepositoryView | None:
+        if not self._settings.are_known:
+            await self._settings.wait()
         view, under_way = self.cached(path), self._finding.get(path)
         if view is None and under_way is not None:
             # The shared read may have begun too early for this caller, but it is usually current.
@@ -328,7 +332,7 @@ class Reads:
         if found is None or view is None:
             return None
         note_repository(path, found.row.repository_id, found.row.counter)
-        if view.path == path and view.row == found.row:
+        if view.is_current(path, found.row, self._hidden):
             view.let_healed_packs_close()
             return view
         revisions = found.row.counter - view.row.counter
@@ -432,7 +436,7 @@ class Reads:
         if row is None or row.deleted:
             return None
         cached = self._views.get(row.repository_id)
-        if cached is not None and cached.row == row and cached.path == path_row.path:
+        if cached is not None and cached.is_current(path_row.path, row, self._hidden):
             cached.let_healed_packs_close()
             return cached
         tables = self._tables[path_row.group]

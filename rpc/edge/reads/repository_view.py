@@ -150,6 +150,10 @@ class RepositoryView:
         """SHA-1 or SHA-256."""
         return self.row.object_format
 
+    def is_current(self, path: str, row: RepositoryRow, hidden_prefixes: tuple[bytes, ...]) -> bool:
+        """Whether a new view with these would be the same."""
+        return self.path == path and self.row == row and self._hidden == hidden_prefixes
+
     def in_format(self, object_format: ObjectFormat) -> RepositoryView:
         """Returns an undecided repository as empty in `object_format`, and any other unchanged."""
         if self.row.is_undecided and object_format is not self.object_format:

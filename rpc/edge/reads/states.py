@@ -19,6 +19,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, Confirmations
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
+from quorepo.rpc.edge.reads.member_settings import MemberSettings
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.request.slots import FairThreads
@@ -53,12 +54,14 @@ class States:
         self,
         core: Core,
         loads: Loads,
+        member_settings: MemberSettings,
         metrics: EdgeMetrics,
         layouts: Mapping[int, GroupLayout],
         changes: Changes | None,
     ) -> None:
         """`layouts` is by group id. `changes` is the core's counter of changes, if it has one."""
         self._loads = loads
+        self.member_settings = member_settings
         self._metrics = metrics
         self._layouts = layouts
         self.changes = changes
@@ -102,10 +105,12 @@ class States:
         """
         if (position := await self.confirmations.ask(timeout_s)).lag:
             await self.confirmations.catch_up(position, None, timeout_s)
+        await self.member_settings.wait()
 
     async def confirm_directory(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
         """Waits like `confirm`, but only for the directory, which no copy of a pack delays."""
         await self.confirmations.ask(timeout_s)
+        await self.member_settings.wait()
 
     async def in_thread(self, function: Callable[[], _T]) -> _T:
         """Runs a blocking read of SQLite or of packs off the event loop, under a read budget.

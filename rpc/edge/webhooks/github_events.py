@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from msgspec.structs import asdict
 
-from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads
@@ -47,10 +47,10 @@ class GithubEvents:
         history: HistoryReads,
         advertise: AdvertiseSection,
         api: ApiSection,
-        hidden: tuple[bytes, ...],
+        git: GitSection,
     ) -> None:
         self._timeout_s = api.read_timeout_s
-        self._hidden = hidden
+        self._git = git
         self._history = history
         self._advertise = advertise
 
@@ -138,7 +138,8 @@ class GithubEvents:
         }
 
     def _branch(self, head: bytes) -> str:
-        return "" if is_hidden(head, self._hidden) else _text(head.removeprefix(b"refs/heads/"))
+        hidden = self._git.hidden_prefixes
+        return "" if is_hidden(head, hidden) else _text(head.removeprefix(b"refs/heads/"))
 
 
 def _compare_url(pages_url: str, push: dict[str, Any]) -> str:

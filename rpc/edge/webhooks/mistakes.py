@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
-from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.ref_patterns import advice_on, is_literal, starts_of
 from quorepo.rpc.edge.access.rule_reach import count_matches
@@ -23,12 +23,10 @@ class WebhookWarnings:
     Lives in the edge's event loop.
     """
 
-    def __init__(
-        self, states: States, advertise: AdvertiseSection, hidden: tuple[bytes, ...]
-    ) -> None:
+    def __init__(self, states: States, advertise: AdvertiseSection, git: GitSection) -> None:
         self._states = states
         self._advertise = advertise
-        self._hidden = hidden
+        self._git = git
 
     async def of(
         self, resource: Resource, stored: StoredWebhook, others: list[Webhook]
@@ -56,11 +54,15 @@ class WebhookWarnings:
             rest = b"" if is_literal(pattern) else b"*"
             if pattern == "HEAD":
                 yield "no push changes 'HEAD'; name the branch"
-            elif all(is_hidden(start + rest, self._hidden) for start in starts_of(pattern)):
+            elif all(
+                is_hidden(start + rest, self._git.hidden_prefixes) for start in starts_of(pattern)
+            ):
                 yield f"{pattern!r} matches only hidden refs, which are never sent"
             elif advice := advice_on(pattern):
                 yield f"{pattern!r} may match fewer refs than you mean; {advice}"
             elif pattern != "*" and time.monotonic() < ends:
-                count, is_cut = count_matches(self._states, resource, pattern, self._hidden)
+                count, is_cut = count_matches(
+                    self._states, resource, pattern, self._git.hidden_prefixes
+                )
                 if not count and not is_cut:
                     yield f"{pattern!r} matches no ref on {resource.path!r} yet"

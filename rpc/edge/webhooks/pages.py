@@ -14,7 +14,7 @@ from quorepo.cluster.state.lookups.paths import PathChange, path_at
 from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -95,10 +95,10 @@ class Pages:
         reads: Reads,
         visible_refs: VisibleRefs,
         visible_repositories: VisibleRepositories,
-        hidden: tuple[bytes, ...],
+        git: GitSection,
     ) -> None:
         self._reads = reads
-        self._hidden = hidden
+        self._git = git
         self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
 
     async def stream(self) -> EventStream:
@@ -154,8 +154,9 @@ class Pages:
         key += f"{event.index} {event.revision.counter} {event.time.ToMilliseconds()} "
         if event.kind == Event.KIND_REFS_CHANGED:
             pattern = compile_patterns(*(stored.ref_patterns or ["*"]), with_tags=True)
+            hidden = self._git.hidden_prefixes
             for change in event.ref_changes if "push" in stored.events else ():
-                if pattern.match(change.name) and not is_hidden(change.name, self._hidden):
+                if pattern.match(change.name) and not is_hidden(change.name, hidden):
                     name = str(uuid.uuid5(_IDS, key + change.name.hex()))
                     yield Due(name, item.before, event, change, item.path_then)
         elif "repository" in stored.events and event.kind != Event.KIND_PACKS_CHANGED:

@@ -203,6 +203,7 @@ async def open_edge(
             stack.push_async_callback(core.close)
         edge = Edge(config, core, file_users, on_fatal, changes)
         edge.wire(front_count)
+        await edge.member_settings.refresh()  # after the parts have read this node's own values
         if edge.traces is not None:
             stack.push_async_callback(edge.traces.close)
         edge.fetch_files.clear()

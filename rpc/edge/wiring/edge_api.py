@@ -186,7 +186,7 @@ def _outbound_services(parts: MaintenanceParts, access_calls: AccessCalls) -> li
             deliverer=parts.deliverer,
             directory=parts.directory,
             guard=parts.guard,
-            mistakes=WebhookWarnings(parts.states, config.advertise, config.git.hidden_prefixes),
+            mistakes=WebhookWarnings(parts.states, config.advertise, config.git),
             owners=parts.owners,
             pages=parts.webhook_pages,
             callbacks_config=config.callbacks,

@@ -71,7 +71,7 @@ class Outbound(WritePath):
             workers=self.workers,
             config=config.imports,
             node=config.node,
-            hidden=config.git.hidden_prefixes,
+            git=config.git,
         )
         self.permits = Permits(
             self.auditor, self.directory, self.owners, self.states, self.outbound_policy
@@ -160,12 +160,10 @@ class Outbound(WritePath):
             reads=self.reads,
             visible_refs=self.visible_refs,
             visible_repositories=self.visible_repositories,
-            hidden=config.git.hidden_prefixes,
+            git=config.git,
         )
         self.deliverer = Deliverer(
-            bodies=GithubEvents(
-                self.history, config.advertise, config.api, config.git.hidden_prefixes
-            ),
+            bodies=GithubEvents(self.history, config.advertise, config.api, config.git),
             directory=self.directory,
             guard=self.guard,
             owners=self.owners,

@@ -9,6 +9,7 @@ from support.edge import edge_config, running_edge
 from quorepo.cluster.state.machine.schema.policy_kinds import WEBHOOK_STATE
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.webhook_pb2 import WebhookState
+from quorepo.rpc.edge.maintenance.history_cuts import HistoryCuts
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 DAY_MS = 86_400_000
@@ -41,10 +42,11 @@ def has_history(server):
 
 
 @pytest.mark.parametrize(("retention_s", "is_due"), [(0, False), (86_400, True)])
-def test_without_a_retention_no_regular_cut_is_ever_due(server, monkeypatch, retention_s, is_due):
-    settings = server.edge.config.storage.model_copy(update={"history_retention_s": retention_s})
-    monkeypatch.setattr(server.edge.history_cuts, "_storage_config", settings)
-    [job] = server.edge.history_cuts.jobs()
+def test_without_a_retention_no_regular_cut_is_ever_due(server, retention_s, is_due):
+    edge = server.edge
+    settings = edge.config.storage.model_copy(update={"history_retention_s": retention_s})
+    cuts = HistoryCuts(edge.core, edge.states, edge.origins, edge.clock, edge.config.node, settings)
+    [job] = cuts.jobs()
     job.schedule.finish(0)
     assert job.schedule.is_due() == is_due
 

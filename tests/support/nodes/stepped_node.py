@@ -48,6 +48,7 @@ _RUNNING_CORE_JOBS = {
     "find moved members", "watch the clock", "known disks", "compare states", "measure the backup",
     "scrub", "compact", "watch the disk", "membership", "watch members", "place leader 0",
     "place leader 1", "tidy", "watch for stalls", "end the last failure", "sweep after purges",
+    "watch safeguards",
     *(f"{job} state {group}" for job in ("check", "suspect", "watch", "expire") for group in "01"),
 }  # fmt: skip
 

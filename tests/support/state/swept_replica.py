@@ -22,6 +22,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
+from quorepo.internal.v1.core_pb2 import Safeguards
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state.state_log import Log
 
@@ -56,6 +57,7 @@ class SweptReplica:
         self.writes_base: Callable[[int], bool] = lambda group: False
         self.waits: dict[Any, Any] = {}
         self.later_s = 0.0
+        self.safeguards = Safeguards()
         self.member_needs: int | None = None
         self.is_pinned = False  # a snapshot or the backup needs the whole log
         self.before_last_look: Callable[[], None] = lambda: None
@@ -124,6 +126,7 @@ class SweptReplica:
             "pause_left_s": lambda: self.pause.left_s() if self.pause else 0,
             "writes_base": lambda group: self.writes_base(group),
             "settled_index": self._settled_index,
+            "safeguards": lambda: self.safeguards,
             "member_pin": lambda extent: self.member_needs,
             "clock": lambda: time.time() + self.later_s,
         }

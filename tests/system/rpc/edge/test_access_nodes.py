@@ -18,7 +18,7 @@ from support.api.api_calls import call_at, invoke
 from support.api.once import ACCESS, request_of
 from support.callbacks import SECRET, serving_hook
 from support.demo import Demo, standing_still
-from support.git import WorkTree
+from support.git import WorkTree, git
 from support.nodes.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
 from support.nodes.membership import lead, restart_log, wipe
 from support.oidc import AUDIENCE, serving_provider
@@ -306,15 +306,23 @@ def test_health_and_removals_go_by_the_file_of_each_node(demo):
     assert git_status(demo, "n2", token) == 401
 
 
-def test_health_names_a_setting_that_differs_and_a_rolling_change_goes_on(demo):
+def test_health_names_a_setting_that_differs_and_a_rolling_change_goes_on(demo, tmp_path):
+    def is_listed():
+        return "refs/embargo/fix" in git("ls-remote", demo.url("n1", "embargo")).stdout
+
+    work = WorkTree(tmp_path)
+    work.commit("fix")
+    work.git("push", demo.url("n1", "embargo"), "HEAD:refs/embargo/fix")
     try:
         restart(demo, "n2", QUOREPO_GIT__HIDDEN_REFS='["refs/embargo"]', QUOREPO_LOG__SLOW_S="9")
         demo.cli("node", "wait", "n2", node="n2")
         told = wait_for_problems(demo, "n1", "settings_differ")["settings_differ"]
         assert told == "git.hidden_refs differs between nodes (one value on n1, n3; another on n2)"
-        assert "embargo" not in str(call_at(demo, "n2", "ClusterService/GetStatus"))
+        assert "refs/embargo" not in str(call_at(demo, "n2", "ClusterService/GetStatus"))
+        eventually(lambda: not is_listed(), what="n1 hides what n2 hides")
     finally:
         restart(demo, "n2")
+    eventually(is_listed, what="n1 shows the ref again")
     wait_for_problems(demo, "n1")
 
 

@@ -38,6 +38,7 @@ from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.core_pb2 import Safeguards
 from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import DamagedState
 
@@ -841,6 +842,15 @@ def test_files_wait_for_exactly_their_holds(replica: Replica, tmp_path: Path, ki
     assert (replica.sweep(**arguments) == 0) == is_held
     replica.pause, replica.writes_base, replica.member_needs = None, lambda group: False, None
     assert (replica.sweep(**arguments) > 0) == is_held
+
+
+@pytest.mark.parametrize("member", [{"never_sweeps": True}, {"retired_retention_s": 1e9}])
+def test_files_stay_as_long_as_on_any_member(replica: Replica, member):
+    make_due(replica, "deleted")
+    replica.safeguards = Safeguards(**member)
+    assert replica.sweep() == 0
+    replica.safeguards = Safeguards()
+    assert replica.sweep() > 0
 
 
 @pytest.mark.parametrize("kind", ["deleted", "evicted", "merged"])

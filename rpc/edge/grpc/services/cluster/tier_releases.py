@@ -39,7 +39,11 @@ class TierReleases:
     def __init__(self, core: Core, states: States, config: NodeConfig) -> None:
         self._core, self._states, self._tier = core, states, config.tier
         self._read_key_id = ExternalCall("tier.key_file", self._key_id)
-        self._kept_ms = int(min(config.storage.retired_retention_s * 1000, 2**62))
+        self._storage = config.storage
+
+    @property
+    def _kept_ms(self) -> int:
+        return int(min(self._storage.retired_retention_s * 1000, 2**62))
 
     async def list_files(self, request: pb.ListTierFilesRequest) -> pb.ListTierFilesResponse:
         after = _name(request.page_token) if request.page_token else b""

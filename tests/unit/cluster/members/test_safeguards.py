@@ -1,0 +1,67 @@
+"""What a core learns, remembers and forgets of its members' hidden refs and retentions."""
+
+from quorepo.cluster.members.safeguards import FILE_NAME, SafeguardWatch, read_safeguards
+from quorepo.internal.v1.core_pb2 import CoreStatus, Safeguards
+
+STRICT = Safeguards(hidden_refs=["refs/internal"], retired_retention_s=365)
+LAX = Safeguards(retired_retention_s=14)
+
+
+def start(folder, node, own=LAX, *, is_new_disk=False):
+    (folder / node).mkdir(exist_ok=True)
+    return SafeguardWatch(folder / node, node, own, is_new_disk=is_new_disk)
+
+
+def status_of(watch):
+    status = CoreStatus(node=watch._node)
+    watch.describe(status)
+    return status
+
+
+async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
+    new = start(tmp_path, "n2", is_new_disk=True)
+    assert read_safeguards(tmp_path / "n2").incomplete
+    await new.hear(["n1"], [])
+    assert new.in_force().never_sweeps
+    assert start(tmp_path, "n2").known.incomplete
+
+    await new.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    assert new.in_force() == STRICT
+    assert not read_safeguards(tmp_path / "n2").incomplete
+
+
+async def test_a_member_that_is_down_counts_until_it_is_removed(tmp_path):
+    await start(tmp_path, "n2").hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    restarted, new = start(tmp_path, "n2"), start(tmp_path, "n3", is_new_disk=True)
+    await restarted.hear(["n1", "n3"], [])
+    await new.hear(["n1", "n2"], [status_of(restarted)])
+    assert restarted.in_force() == new.in_force() == STRICT
+
+    await new.hear(["n2"], [status_of(restarted)])
+    assert new.in_force() == LAX
+
+
+async def test_a_value_ends_when_the_last_member_drops_it(tmp_path):
+    second, third = start(tmp_path, "n2"), start(tmp_path, "n3")
+    for watch in (second, third):
+        await watch.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+
+    await second.hear(["n1", "n3"], [status_of(start(tmp_path, "n1")), status_of(third)])
+    await second.hear(["n1", "n3"], [status_of(third)])  # which has not heard of the change
+    assert second.in_force() == LAX
+
+
+async def test_a_member_of_the_last_release_keeps_no_node_waiting(tmp_path):
+    new = start(tmp_path, "n2", is_new_disk=True)
+    await new.hear(["n1"], [CoreStatus(node="n1")])
+    assert new.in_force() == LAX
+
+
+async def test_a_damaged_file_is_incomplete_until_it_is_rewritten(tmp_path):
+    watch = start(tmp_path, "n2")
+    await watch.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    (tmp_path / "n2" / FILE_NAME).write_bytes(b"\xff" * 100)
+    assert start(tmp_path, "n2").known.incomplete
+
+    await watch.hear(["n1"], [])
+    assert start(tmp_path, "n2").in_force() == STRICT
