@@ -19,7 +19,11 @@ from quorepo.storage.tls_errors import IsolatedSocket
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
-_GROUPS = {"configmaps": "api/v1", "statefulsets": "apis/apps/v1"}
+_GROUPS = {
+    "configmaps": "api/v1",
+    "persistentvolumeclaims": "api/v1",
+    "statefulsets": "apis/apps/v1",
+}
 _TIMEOUT_S = 5.0
 
 

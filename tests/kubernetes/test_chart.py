@@ -25,7 +25,7 @@ STAND_INS = {
     "ServiceMonitor": "monitoring.coreos.com",
     "PrometheusRule": "monitoring.coreos.com",
 }
-RELEASED_CHART = "fc2a897d"
+RELEASED_CHARTS = {"0.6.0": "fc2a897d", "0.14.0": "d43f7c68"}
 RECORD = {"data": {"cluster-id": "c1"}, "immutable": True}
 
 
@@ -224,19 +224,34 @@ def test_a_new_size_is_refused_before_any_hook_runs(release):
     assert 'must stay {"size":"1.5Ti"' in refused.stderr
 
 
-def test_an_installation_of_the_released_chart_upgrades(release, tmp_path):
+def with_the_chart_of(version, release, folder):
+    command = ["git", "archive", RELEASED_CHARTS[version], "deploy/helm"]
+    files = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=files.stdout, check=True)
+    return Release(release.plane, release.namespace, chart=folder / "deploy/helm/quorepo")
+
+
+@pytest.mark.parametrize("version", RELEASED_CHARTS)
+def test_an_installation_of_a_released_chart_upgrades(release, tmp_path, version):
     """Also with --reuse-values, which leaves out the defaults of new values."""
-    files = subprocess.run(
-        ["git", "archive", RELEASED_CHART, "deploy/helm"], cwd=ROOT, capture_output=True, check=True
-    )
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=files.stdout, check=True)
-    Release(release.plane, release.namespace, chart=tmp_path / "deploy/helm/quorepo").helm(
-        "install"
-    )
+    with_the_chart_of(version, release, tmp_path).helm("install")
     release.helm("upgrade", "--reuse-values")
     release.helm("upgrade", values={"spread": {"machinesMin": 3}})
     refused = release.helm("upgrade", values={"keepClaims": True}, check=False)
-    assert "keepClaims cannot change after the install, and must stay false" in refused.stderr
+    assert "keepClaims cannot change after the install, and must stay unset" in refused.stderr
+
+
+@pytest.mark.parametrize("values", [{}, {"keepClaims": False}, {"keepClaims": True}], ids=str)
+def test_a_rendering_upgrades_the_last_release_and_protects_its_claims_by_default(
+    release, tmp_path, values
+):
+    for chart in (with_the_chart_of("0.14.0", release, tmp_path), release):
+        objects = chart.render(values, "--no-hooks")
+        del objects["Secret", "git-quorepo-secrets"]  # each rendering makes a new one
+        release.submit("apply", objects.values())  # refused if the claim template differs
+
+    (hold,) = only(objects, "StatefulSet")["spec"]["template"]["spec"]["initContainers"]
+    assert ({"name": "QUOREPO_KEEP_CLAIM", "value": "data-$(POD)"} in hold["env"]) == (not values)
 
 
 def test_the_claims_of_a_new_install_can_be_kept_from_argo_cd(everything):
@@ -368,7 +383,7 @@ def test_a_node_takes_the_secrets_and_gets_no_token(offline, tmp_path):
     assert {one["key"] for one in mounted["items"]} == {"bootstrap-secret", "tokens"}
 
 
-def test_a_node_may_touch_its_record_and_nothing_else(release):
+def test_a_node_may_change_its_record_but_not_delete_it_or_read_secrets(release):
     release.helm("install")
     node = f"--as=system:serviceaccount:{release.namespace}:git-quorepo"
     record = json.loads(
@@ -377,6 +392,20 @@ def test_a_node_may_touch_its_record_and_nothing_else(release):
     release.submit("replace", [{**record, **RECORD}], node, "--validate=false")
     for verb, thing in [("delete", "configmap/git-quorepo-cluster"), ("get", "secrets")]:
         assert "Forbidden" in release.kubectl(verb, thing, node, check=False).stderr
+
+
+def test_a_node_may_annotate_the_claims_of_its_release_and_no_others(release):
+    def may(verb, claim):
+        node = f"--as=system:serviceaccount:{release.namespace}:git-quorepo"
+        return not release.kubectl(
+            "auth", "can-i", verb, f"pvc/{claim}", node, check=False
+        ).returncode
+
+    release.helm("install")
+    assert may("get", "data-git-quorepo-0")
+    assert may("update", "data-git-quorepo-2")
+    assert not may("delete", "data-git-quorepo-0")
+    assert not may("update", "other")
 
 
 def test_the_manual_puts_an_extended_ca_into_the_immutable_record(release, tmp_path):

@@ -30,6 +30,7 @@ class Api(http.server.HTTPServer):
     def put(self, path: str, **content: Any) -> None:
         version = int(self.objects.get(path, {}).get("metadata", {}).get("resourceVersion", 0))
         metadata = {"name": path.rpartition("/")[2], "resourceVersion": str(version + 1)}
+        metadata = content.get("metadata", {}) | metadata
         self.objects[path] = {"kind": "Object", **content, "metadata": metadata}
 
 
@@ -45,7 +46,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if status == 200 and self.command == "PUT":
             api.before_update()
             sent = json.loads(body)
-            if sent["metadata"] == api.objects[self.path]["metadata"]:
+            stored = api.objects[self.path]
+            if sent["metadata"]["resourceVersion"] == stored["metadata"]["resourceVersion"]:
                 api.put(self.path, **sent)
             else:
                 status = 409

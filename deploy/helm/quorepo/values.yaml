@@ -51,8 +51,9 @@ serviceAccount:
 persistence:
   size: 20Gi
   storageClass: ""  # default: the cluster's. A node refuses a network file system.
-# Argo CD does not delete the claims with the application. Only for a new install; it cannot change later.
-keepClaims: false
+# Unset, each pod annotates its claim, so that Argo CD does not delete it with the application. false: they do not.
+# true: the claim template has the annotation instead. That cannot be turned on or off after the install.
+keepClaims: null
 
 # A node sizes its workers by `limits`. Without any, it has two; config.workers.count changes that.
 # With limits of at least 4 CPUs and 2Gi, `config.workers.fronts: auto` spreads reads over the cores.

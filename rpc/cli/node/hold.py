@@ -10,14 +10,27 @@ from pathlib import Path
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_INTERRUPTED, Failure
-from quorepo.rpc.cli.common.output import note
+from quorepo.rpc.cli.common.output import note, warn
+from quorepo.rpc.common import kubernetes
+from quorepo.storage.errors import Unavailable
 
 _POLL_INTERVAL_S = 1.0
+_SYNC_OPTIONS = "argocd.argoproj.io/sync-options"
+_KEEP = ("Prune=false", "Delete=false")
+_ATTEMPTS_MAX = 5  # Kubernetes' controllers write a new claim too
 
 
 @click.command("hold")
 @click.argument("file", type=click.Path(path_type=Path))
-def hold(file: Path) -> None:
+# The chart sets the variable, because an older image would refuse the option.
+@click.option(
+    "--keep-claim",
+    metavar="NAME",
+    envvar="QUOREPO_KEEP_CLAIM",
+    show_envvar=True,
+    help="First annotate this claim of the pod's namespace, so that Argo CD never deletes it.",
+)
+def hold(file: Path, keep_claim: str | None) -> None:
     """Keeps a node from starting while FILE exists. Run it before `quorepo serve`.
 
     The Helm chart runs it as an init container, so that another pod can use the node's volume for a
@@ -29,10 +42,32 @@ def hold(file: Path) -> None:
     """
     # Process 1 of a container gets no signal for which it has no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_INTERRUPTED))
+    if keep_claim:
+        try:
+            _keep(keep_claim)
+        except Unavailable as error:  # a node must be able to restart without the API server
+            warn(f"Argo CD may delete the claim {keep_claim}: {error.message}")
+
     if _exists(file):
         note(f"this node is held: it starts when {file} is gone")
     while _exists(file):
         time.sleep(_POLL_INTERVAL_S)
+
+
+def _keep(name: str) -> None:
+    """Adds Argo CD's options that keep a claim to those that it has. Raises Unavailable."""
+    for _ in range(_ATTEMPTS_MAX):
+        claim = kubernetes.get("persistentvolumeclaims", name)
+        if claim is None:
+            raise Unavailable("it was not found")
+
+        annotations = claim["metadata"].setdefault("annotations", {})
+        options = annotations.get(_SYNC_OPTIONS, "").replace(",", " ").split()
+        missing = [option for option in _KEEP if option not in options]
+        annotations[_SYNC_OPTIONS] = ",".join(options + missing)
+        if not missing or kubernetes.update("persistentvolumeclaims", claim):
+            return
+    raise Unavailable("it kept changing")
 
 
 def _exists(file: Path) -> bool:

@@ -25,6 +25,16 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ $name }}-cluster]
     verbs: [get, update]
+  {{- if kindIs "invalid" .Values.keepClaims }}
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    # An empty list would allow all claims.
+    resourceNames:
+      {{- range until (max 1 (int .Values.replicas) | int) }}
+      - data-{{ $name }}-{{ . }}
+      {{- end }}
+    verbs: [get, update]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -9,7 +9,7 @@
 {{- $keeps := .Values.keepClaims | default false | toString -}}
 {{- $kept := $running | dig "metadata" "annotations" "quorepo.keepClaims" "false" -}}
 {{- if and $running (ne $kept $keeps) -}}
-{{- fail (printf "keepClaims cannot change after the install, and must stay %s. Annotate the claims instead: docs/kubernetes.md, \"Argo CD and Flux\"" $kept) -}}
+{{- fail (printf "keepClaims cannot change after the install, and must stay %s" (ternary "true" "unset or false. Unset, it keeps the claims too" (eq $kept "true"))) -}}
 {{- end -}}
 {{- /* Without a StatefulSet no hook removes members, so those without a pod would still vote. */ -}}
 {{- $claim := printf "data-%s-%d" $name (int .Values.replicas) -}}
@@ -73,6 +73,10 @@ spec:
           args: [node, hold, /etc/quorepo/hold/$(POD)]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- /* Not the claim template: it cannot change, and `helm template` cannot tell an install from an upgrade. */}}
+            {{- if kindIs "invalid" .Values.keepClaims }}
+            - {name: QUOREPO_KEEP_CLAIM, value: data-$(POD)}
+            {{- end }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: hold, mountPath: /etc/quorepo/hold, readOnly: true}

@@ -7,6 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+from support.kubernetes_api import in_a_pod
+
+from quorepo.rpc.cli.node import hold as hold_module
+
+CLAIM = "/api/v1/namespaces/git/persistentvolumeclaims/data-n1"
+OPTIONS = "argocd.argoproj.io/sync-options"
 
 
 def hold(file: Path) -> subprocess.Popen[str]:
@@ -37,3 +44,30 @@ def test_a_file_that_cannot_be_looked_at_starts_no_node(tmp_path: Path) -> None:
     with hold(file) as held:
         assert "cannot tell whether this node is held" in held.communicate(timeout=30)[1]
     assert held.returncode == 1
+
+
+@pytest.fixture
+def api(tmp_path, monkeypatch):
+    monkeypatch.setenv("QUOREPO_KEEP_CLAIM", "data-n1")
+    monkeypatch.setattr(hold_module.signal, "signal", lambda *_: None)
+    with in_a_pod(tmp_path / "account", monkeypatch) as api:
+        yield api
+
+
+def test_a_pod_keeps_its_claim_from_argo_cd_and_loses_no_other_change(api, tmp_path):
+    def change_once():
+        api.before_update = lambda: None
+        api.put(CLAIM, metadata={"annotations": {OPTIONS: "Replace=false, Prune=false"}})
+
+    api.put(CLAIM)
+    api.before_update = change_once
+    assert CliRunner().invoke(hold_module.hold, [str(tmp_path / "n1")]).exit_code == 0
+    annotations = api.objects[CLAIM]["metadata"]["annotations"]
+    assert annotations == {OPTIONS: "Replace=false,Prune=false,Delete=false"}
+
+
+def test_a_pod_starts_although_the_api_server_refuses_it(api, tmp_path):
+    api.token = "another"
+    done = CliRunner().invoke(hold_module.hold, [str(tmp_path / "n1")])
+    assert done.exit_code == 0
+    assert "Argo CD may delete the claim data-n1" in done.output
