@@ -46,6 +46,11 @@ class BackupSection(StoreSection):
         description="File with a key of 32 bytes in hex or base64, outside data_dir. It encrypts "
         "everything before it leaves the node. Further lines hold older keys, for reading.",
     )
+    allow_unencrypted: bool = Field(
+        False,
+        description="Whether a cluster may begin its first archive without `key_file`. Whoever "
+        "reads such an archive can mint tokens, and use the integrations' secrets.",
+    )
     segment_interval_s: float = Field(
         2.0, gt=0, description="Seconds that new log entries wait before they are archived."
     )

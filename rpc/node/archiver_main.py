@@ -37,6 +37,7 @@ def _run() -> int:
     from quorepo.cluster.backup.archiver.archiver_node import OwnNode
     from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
     from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
+    from quorepo.cluster.backup.site.fence_record import FenceRecord
     from quorepo.cluster.tier.stores import TierAndArchive
     from quorepo.cluster.tier.tier_tasks import TierTasks
     from quorepo.rpc.config.node_config import load_config
@@ -62,7 +63,9 @@ def _run() -> int:
         if not config.backup.url:
             tier.run()
         threading.Thread(target=tier.run, name="tier", daemon=True).start()
-    archiver = Archiver(config.backup, node, (lambda: stores.tier) if config.tier.url else None)
+    open_tier = (lambda: stores.tier) if config.tier.url else None
+    had_archive = FenceRecord.exists(data_dir)
+    archiver = Archiver(config.backup, node, open_tier, had_archive=had_archive)
     trial = TrialProcess(arguments.config, data_dir)
 
     def run_trial() -> None:

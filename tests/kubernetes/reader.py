@@ -91,7 +91,8 @@ class Reader:
             }  # fmt: skip
             self.plane.kubectl("-n", "git", "apply", "-f", "-", stdin=json.dumps(claim))
         values = yaml.safe_load((self.home / "git.yaml").read_text())
-        values.setdefault("config", {})["backup"] = {"url": "file:///backup/git"}
+        backup = {"url": "file:///backup/git", "allow_unencrypted": True}
+        values.setdefault("config", {})["backup"] = backup
         values["extraVolumes"] = [
             {"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}}
         ]

@@ -25,6 +25,7 @@ def site(tmp_path):
     with ageing_site(
         tmp_path,
         QUOREPO_BACKUP__URL=(tmp_path / "backup").as_uri(),
+        QUOREPO_BACKUP__ALLOW_UNENCRYPTED="true",
         QUOREPO_STORAGE__SWEEP_INTERVAL_S="1",
         QUOREPO_DELETION_PAUSE_S="1",
     ) as site:

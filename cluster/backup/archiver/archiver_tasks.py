@@ -46,8 +46,15 @@ class Archiver:
     """Runs the threads that write a node's backup. The constructor waits for the core."""
 
     def __init__(
-        self, config: BackupSection, node: OwnNode, open_tier: OpenTier | None = None
+        self,
+        config: BackupSection,
+        node: OwnNode,
+        open_tier: OpenTier | None = None,
+        *,
+        had_archive: bool = False,
     ) -> None:
+        """With `had_archive`, a new archive needs no key: a refusal would stop a working backup."""
+        self._allow_unencrypted = config.allow_unencrypted or had_archive
         self._config, self._node, self._open_tier = config, node, open_tier
         self.view = self._ask_core(0)
         self._groups = sorted(self.view.groups)
@@ -96,8 +103,13 @@ class Archiver:
         with self._opening:
             if self._timeline is None:
                 archive = Archive.open(self._config.url, self._config.key_file, create=True)
-                cluster_id = self.view.cluster_id
-                self._timeline = OwnTimeline(archive, self._node, cluster_id, self._groups)
+                self._timeline = OwnTimeline(
+                    archive,
+                    self._node,
+                    self.view.cluster_id,
+                    self._groups,
+                    allow_unencrypted=self._allow_unencrypted,
+                )
             return self._timeline
 
     def _ask_core(self, timeout_s: float) -> archiver_pb2.CoreBackup:

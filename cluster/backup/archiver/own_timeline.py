@@ -24,16 +24,23 @@ class OwnTimeline:
     """
 
     def __init__(
-        self, archive: Archive, node: OwnNode, cluster_id: str, groups: Sequence[int]
+        self,
+        archive: Archive,
+        node: OwnNode,
+        cluster_id: str,
+        groups: Sequence[int],
+        *,
+        allow_unencrypted: bool = False,
     ) -> None:
         self.archive, self.node = archive, node
         self._cluster_id, self._groups = cluster_id, groups
+        self._allow_unencrypted = allow_unencrypted
         self._owned: archive_pb2.Timeline | None = None
         self._lock = threading.Lock()
 
     def secure(self) -> archive_pb2.Timeline:
         """Finds or creates this cluster's timeline record. Raises ArchiveUnusable for a foreign
-        archive, without writing to it, and for a store without conditional writes."""
+        archive or a missing key, without writing, and for a store without conditional writes."""
         with self._lock:
             self.archive.refuse_tier()
             wanted, former_id = (self._owned, "") if self._owned else self._of_state()
@@ -77,6 +84,7 @@ class OwnTimeline:
     def _check_claim(self, wanted: archive_pb2.Timeline, former_id: str) -> None:
         numbers = timeline_numbers(self.archive)
         if not numbers:
+            self._check_key(wanted)
             return
         newest = read_timeline(self.archive, numbers[-1])
         if newest and newest.cluster_id == self._cluster_id:
@@ -88,6 +96,17 @@ class OwnTimeline:
             return  # the store lost the record
         owner = f"cluster {newest.cluster_id}" if newest else "an unknown cluster"
         raise _foreign(f"timeline {numbers[-1]} belongs to {owner}")
+
+    def _check_key(self, wanted: archive_pb2.Timeline) -> None:
+        """Refuses to begin a cluster's first archive without a key, unless that is allowed."""
+        had_archive = self._owned or wanted.cause == "restore"
+        if not (self.archive.sealer.key_id or self._allow_unencrypted or had_archive):
+            raise ArchiveUnusable(
+                "a cluster's first archive needs a key, because it holds the key that signs tokens "
+                "and the integrations' secrets",
+                next_step="on every node, set backup.key_file, or else backup.allow_unencrypted = "
+                "true, and restart it; see docs/backup.md",
+            )
 
     def _has_own_log(self, number: int) -> bool:
         """Whether a group's last archived entry is in this node's journal too."""

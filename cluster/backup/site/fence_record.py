@@ -58,5 +58,10 @@ class FenceRecord:
             ) from error
         return found if found.cluster_id == cluster_id else cls(cluster_id)
 
+    @staticmethod
+    def exists(data_dir: Path) -> bool:
+        """Whether the node has ever seen an archive of its cluster, also under a former id."""
+        return (data_dir / _FILE).exists()
+
     def save(self, data_dir: Path) -> None:
         write_durably(data_dir / _FILE, encode_checked(dataclasses.asdict(self)))

@@ -39,6 +39,7 @@ from quorepo.storage.errors import ConfigError
 
 DEFAULT_BASE_PORT = 7420
 NODES_MAX = 9
+_UNENCRYPTED = "backup.allow_unencrypted"  # a practice archive needs no key
 _OVERRIDABLE = (
     "raft",
     "storage",
@@ -188,7 +189,8 @@ def prepare(
         ConfigError: an override cannot be, the folder belongs to a demo of another shape, or holds
             something else; `ssh_key` is no public key.
     """
-    more = _override_toml(overrides)
+    is_chosen = any(one.partition("=")[0].strip() == _UNENCRYPTED for one in overrides)
+    more = _override_toml(overrides if is_chosen else [*overrides, f"{_UNENCRYPTED}=true"])
     root = root.absolute()
     shape = _shape(root, nodes, base_port, ephemeral)
     nodes, base_port = shape["nodes"], shape["base_port"]

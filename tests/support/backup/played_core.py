@@ -62,7 +62,7 @@ class Node(OwnNode):
 
     def lead(self, cluster_id="own", open_tier=None, **config):
         """As a new process, or the next leader."""
-        timeline = OwnTimeline(self.archive, self, cluster_id, [1])
+        timeline = OwnTimeline(self.archive, self, cluster_id, [1], allow_unencrypted=True)
         section = BackupSection(**{"segment_interval_s": 1e-9, **config})
         return LedGroup(
             timeline, 1, archiver_pb2.CoreBackupGroup(), section, lambda: None, open_tier

@@ -67,7 +67,8 @@ class Machines:
 
     def add_backup(self, name):
         if self.archive:
-            self.edit(name, r"\Z", f'\n[backup]\nurl = "{self.archive.as_uri()}"\n')
+            keys = f'url = "{self.archive.as_uri()}"\nallow_unencrypted = true\n'
+            self.edit(name, r"\Z", f"\n[backup]\n{keys}")
 
     def prepare_founder(self, name):
         """Clients trust this node's CA and use its admin token from now on."""

@@ -164,3 +164,24 @@ def test_an_archiver_that_is_killed_at_any_failpoint_loses_nothing(tmp_path):
             assert "backup_gap" not in told.stdout, point
             story.check_restores()
         demo.cli("backup", "verify", "--all")
+
+
+def test_only_the_first_archive_needs_a_key_or_consent(tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+    options = f"--set=backup.url={first.as_uri()}", "--set=backup.allow_unencrypted=false"
+    with Demo(tmp_path / "demo", *options, nodes=1) as demo:
+
+        def back_up_with(**environment):
+            demo.kill("n1")
+            demo.restart("n1", **environment)
+            demo.wait_until_serving("n1")
+            demo.cli("backup", "now")
+
+        assert "needs a key" in demo.cli("backup", "now", check=False).stderr
+        assert "backup.allow_unencrypted" in demo.cli("cluster", "health", check=False).stdout
+        assert not [path for path in first.rglob("*") if path.is_file()]
+
+        back_up_with(QUOREPO_BACKUP__ALLOW_UNENCRYPTED="true")
+        eventually((demo.nodes["n1"].data_dir / "standing.json").exists)
+        back_up_with(QUOREPO_BACKUP__URL=second.as_uri())
+        assert (second / "timelines").exists()

@@ -161,7 +161,7 @@ def test_the_next_leader_tells_that_the_archive_was_emptied(node, root):
     view = archiver_pb2.CoreBackupGroup(progress=back_up(node.lead()).progress())
     shutil.rmtree(root)
     root.mkdir()
-    timeline = OwnTimeline(node.archive, node, "own", [1])
+    timeline = OwnTimeline(node.archive, node, "own", [1], allow_unencrypted=True)
     node.tick(led := LedGroup(timeline, 1, view, BackupSection(), lambda: None))
     assert "the store has lost objects" in led.progress().gap
     node.check_restores()
@@ -333,6 +333,35 @@ def test_no_purge_is_noted_in_an_archive_that_a_twin_has_continued(node):
     with pytest.raises(ArchiveUnusable, match=r"copies of the disks.*loses every write"):
         back_up(led)
     assert not node.archive.purged()
+
+
+def upload_as_leader(node, root, had_archive=False, **config):
+    """Runs one round of a new archiver process."""
+    node.wait = lambda _: archiver_pb2.CoreBackup(cluster_id="own", groups={1: {"leading_term": 1}})
+    Archiver(BackupSection(url=root.as_uri(), **config), node, had_archive=had_archive)._upload(1)
+
+
+def test_a_first_archive_without_a_key_is_refused(node, root):
+    with pytest.raises(ArchiveUnusable, match=r"needs a key.*backup\.allow_unencrypted"):
+        upload_as_leader(node, root)
+    assert not objects(root)
+
+
+@pytest.mark.parametrize("why", ["key", "allowed", "running", "new url", "restored"])
+def test_an_archive_is_written_with_a_key_or_consent_or_after_another(node, root, tmp_path, why):
+    config = {"allow_unencrypted": why == "allowed"}
+    if why == "key":
+        config["key_file"] = key = tmp_path / "key"
+        key.touch(0o600)
+        key.write_text("ab" * 32)
+    elif why == "running":
+        node.lead()
+    elif why == "restored":
+        node.machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
+
+    upload_as_leader(node, root, had_archive=why == "new url", **config)
+
+    assert list(root.glob("log/*/1/receipts/*"))
 
 
 def test_a_follower_notices_that_its_folder_is_not_the_leaders(node, root, tmp_path):
