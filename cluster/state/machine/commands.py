@@ -21,6 +21,7 @@ from quorepo.storage.errors import FatalError, InvalidArgument
 
 COMMAND_VERSION = 1
 REQUEST_ID_BYTES = 16
+EXACT_DIGEST_BYTES = 16  # of a request digest; only the edge compares the rest
 # Bounds of a command's first-seen time; apply.py explains them.
 REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
 FIRST_SEEN_AHEAD_MS_MAX = 24 * 60 * 60 * 1000
@@ -148,8 +149,8 @@ def command_scope(command: log_pb2.Command) -> str:
 
 def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
     """Whether a kept result answers another request of another actor."""
-    asker = kept.asker
-    return asker.request_digest not in (b"", request_digest) and asker.actor != actor
+    stored = kept.asker.request_digest[:EXACT_DIGEST_BYTES]
+    return stored not in (b"", request_digest[:EXACT_DIGEST_BYTES]) and kept.asker.actor != actor
 
 
 def malformed(command: log_pb2.Command, group: int) -> str | None:

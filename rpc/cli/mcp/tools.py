@@ -19,7 +19,15 @@ from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, confli
 from quorepo.rpc.client.codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
 from quorepo.rpc.client.synchronous.listing import Listing
-from quorepo.types import Commit, FileAction, RefUpdate, Resolution, Resolved, Signature
+from quorepo.types import (
+    Commit,
+    CommitResult,
+    FileAction,
+    RefUpdate,
+    Resolution,
+    Resolved,
+    Signature,
+)
 
 _Row = TypeVar("_Row")
 
@@ -27,6 +35,7 @@ _PAGE_ROWS = 100
 _PAGE_COMMITS = 20
 _PAGE_BYTES = 32 * 1024
 _LINE_CHARACTERS = 300
+_REUSED = "request_id_reused"  # in an error's metadata
 _LEFT_OUT = (
     b"[patch left out: %s]\n"
     b"[the file or its patch exceeds api.diff_file_bytes_max; use read_file on both revisions]\n"
@@ -233,14 +242,7 @@ class Writes:
         A new branch begins at the revision start, or else at HEAD.
         A file keeps its mode. To set a mode (executable, symlink), use apply_patch.
         """
-        client, read_oids = self.client, dict[str, str]()
-
-        def read(path: str) -> bytes:
-            name = "refs/heads/" + branch.removeprefix("refs/heads/")
-            base = name if client.refs.exists(repository, name) else start or "HEAD"
-            read_oids[path] = blob_oid(client.commits.entry(repository, path, base))
-            return client.blobs.get(repository, read_oids[path]).data
-
+        client, name = self.client, "refs/heads/" + branch.removeprefix("refs/heads/")
         send = functools.partial(
             client.operations.commit_files,
             repository,
@@ -251,26 +253,36 @@ class Writes:
             expected_oid=expected_oid,
             request_id=request_id,
         )
+
+        def send_edits(base: str | None = None) -> CommitResult:
+            read_oids: dict[str, str] = {}
+
+            def read(path: str) -> bytes:
+                at = base or (name if client.refs.exists(repository, name) else start or "HEAD")
+                read_oids[path] = blob_oid(client.commits.entry(repository, path, at))
+                return client.blobs.get(repository, read_oids[path]).data
+
+            return send(_actions(new_contents(files, read), read_oids))
+
         try:
-            contents = new_contents(files, read)
-        except (ToolError, NotFound):
-            if request_id:
-                # The first attempt may have replaced the text. No path can be deleted twice, so
-                # this request gets that attempt's answer or fails.
-                with contextlib.suppress(NotFound):
-                    made = send([FileAction("delete", files[0].path)] * 2)
-                    return committed(client, repository, made)
-            raise
-        actions = [
-            FileAction(
-                "delete" if data is None else "write",
-                path,
-                data,
-                expected_oid=read_oids.get(path, ""),
+            try:
+                made = send_edits()
+            except (ToolError, NotFound):
+                if request_id:
+                    # The first attempt may have replaced the text. No path can be deleted twice, so
+                    # this request only finds out whether the id was used.
+                    with contextlib.suppress(NotFound):
+                        made = send([FileAction("delete", files[0].path)] * 2)
+                        return committed(client, repository, made)
+                raise
+        except ApiError as error:
+            if _REUSED not in error.metadata:
+                raise
+            recent = next(client.refs.log(repository, name, page_size=_PAGE_ROWS).pages()).items
+            made = _first_answer(
+                send_edits, [f"{one.new_oid}^" for one in recent if one.new_oid], error
             )
-            for path, data in contents.items()
-        ]
-        return committed(client, repository, send(actions), *misread_warnings(files))
+        return committed(client, repository, made, *misread_warnings(files))
 
     def apply_patch(
         self,
@@ -478,3 +490,32 @@ def _excerpt(line: bytes, column: int) -> str:
 def _cut(value: str | bytes, length: int) -> str:
     text = value.decode(errors="replace") if isinstance(value, bytes) else value
     return text if len(text) <= length else text[:length] + "[cut]"
+
+
+def _actions(contents: dict[str, bytes | None], read_oids: dict[str, str]) -> list[FileAction]:
+    """Returns the actions that write these contents, if the files that were read are unchanged."""
+    return [
+        FileAction(
+            "delete" if data is None else "write", path, data, expected_oid=read_oids.get(path, "")
+        )
+        for path, data in contents.items()
+    ]
+
+
+def _first_answer(
+    send_edits: Callable[[str], CommitResult], bases: list[str], refusal: ApiError
+) -> CommitResult:
+    """Returns the answer to edits whose first attempt has changed the files, or raises `refusal`.
+
+    Only the same actions get that answer, so this applies the edits to each base that the attempt
+    may have had. The request id is used, so none of these requests can change anything.
+    """
+    for base in bases:
+        try:
+            return send_edits(base)
+        except (ToolError, NotFound):
+            continue
+        except ApiError as error:
+            if _REUSED not in error.metadata:
+                raise
+    raise refusal

@@ -22,12 +22,13 @@ from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.commands import REQUEST_WINDOW_MS
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
-from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
+from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request, reuse_refusal
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.request_context import RequestContext
+from quorepo.rpc.edge.request.request_digest import is_other_request, is_same_request
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.request_ids import made_at_ms
 from quorepo.storage.errors import (
@@ -110,6 +111,7 @@ class Retries:
         *,
         may_be_retry: bool,
         in_storage: bool = True,
+        request_digest: bytes = b"",
     ) -> QuorepoError:
         """Returns the error to report for a failed change, usually with the request id added.
 
@@ -123,7 +125,9 @@ class Retries:
 
         if identity is not None and _is_missing_or_denied(error, identity):
             if may_be_retry:
-                error = await self._applied_or(error, identity, request_id, in_storage=in_storage)
+                error = await self._applied_or(
+                    error, identity, request_id, request_digest, in_storage=in_storage
+                )
             elif not identity.reads_all:
                 # Without the generated id, a hidden and a missing repository give the same bytes.
                 return error
@@ -154,7 +158,13 @@ class Retries:
         return error
 
     async def _applied_or(
-        self, error: QuorepoError, identity: Identity, request_id: str | bytes, *, in_storage: bool
+        self,
+        error: QuorepoError,
+        identity: Identity,
+        request_id: str | bytes,
+        digest: bytes,
+        *,
+        in_storage: bool,
     ) -> QuorepoError:
         """Returns AppliedBefore if the caller's request has a stored result, and else `error`.
 
@@ -172,7 +182,10 @@ class Retries:
         except Unavailable as unavailable:
             return error if identity.reads_all else unavailable
 
-        return _applied_before(error) if results else error
+        stored = [one.result.asker.request_digest for one in results]
+        if all(is_other_request(one, digest) for one in stored):
+            return error
+        return _applied_before(error)
 
     async def _applied(self, identity: Identity, request_id: str | bytes) -> list[StoredResult]:
         try:
@@ -230,13 +243,15 @@ class Retries:
     async def check_answer(self, origin: Origin, repository_id: str) -> None:
         """Checks that the caller may see a request's answer. It may be called after a write.
 
-        It also refuses the answer to a different request of another caller. Raises Rejected,
+        It also refuses the answer to a different request. Raises Rejected,
         OutcomeUnknown.
         """
         try:
-            found = [one.result for one in await self._results_in(origin, repository_id)]
-            is_foreign = origin.ctx and found and all(map(origin.ctx.is_foreign, found))
-            if is_foreign or not await self.may_have_answer(origin, repository_id):
+            found = await self._results_in(origin, repository_id)
+            refusals = [refusal for one in found if (refusal := _refusal(one, origin))]
+            if found and len(refusals) == len(found):
+                raise refusals[0]
+            if not await self.may_have_answer(origin, repository_id):
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
             raise _no_result(error.message) from error
@@ -248,11 +263,18 @@ class Retries:
         """
         results = self.reads.results
         for one in await results.first_applied(origin):
-            is_foreign = origin.ctx and origin.ctx.is_foreign(one.result)
-            if (one.repository_id, one.actor) == (repository_id, origin.actor) and not is_foreign:
+            is_own = (one.repository_id, one.actor) == (repository_id, origin.actor)
+            if is_own and not _refusal(one, origin):
                 return [one]
 
         return [one for one in await results.applied(origin) if one.repository_id == repository_id]
+
+
+def _refusal(stored: StoredResult, origin: Origin) -> Rejected | None:
+    """Returns the refusal for a caller's request that the result does not answer."""
+    if origin.ctx is None:
+        return None
+    return reuse_refusal(stored.result, origin.ctx.identity.user, origin.request_digest)
 
 
 def _is_missing_or_denied(error: QuorepoError, identity: Identity) -> bool:
@@ -267,7 +289,7 @@ def _is_retry_of(stored: StoredResult, request: Any, ctx: RequestContext) -> boo
     For a new repository at the old path it is a new request. A fork's result is not its source's.
     """
     is_elsewhere = stored.scope and ctx.used and stored.scope not in ctx.used.values()
-    return stored.result.asker.request_digest == ctx.request_digest and (
+    return is_same_request(stored.result.asker.request_digest, ctx.request_digest) and (
         not is_elsewhere or hasattr(request, "new_path")
     )
 

@@ -24,7 +24,11 @@ from quorepo.cluster.state.generations import refuse_out_of_service
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
-from quorepo.rpc.edge.core_client.rejections import MembersTooOld, NeededAgain, check_result
+from quorepo.rpc.edge.core_client.rejections import (
+    MembersTooOld,
+    NeededAgain,
+    check_answer_to,
+)
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.certainty import Certainty
@@ -237,7 +241,7 @@ class CoreClient:
 
             if response is not None:
                 if response.outcome == core_pb2.OUTCOME_APPLIED:
-                    return check_result(response.result)
+                    return check_answer_to(command, response.result)
                 if response.outcome != core_pb2.OUTCOME_NOT_APPLIED:
                     certainty.note_unknown(response.reason or "the core does not know")
                 elif certainty.is_certain():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from quorepo.cluster.state.machine.commands import is_foreign, rejection
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.request_context import current_request
+from quorepo.rpc.edge.request.request_digest import is_other_request
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -14,6 +16,8 @@ from quorepo.storage.errors import (
     StaleReference,
 )
 from quorepo.storage.objectformat import ObjectFormat
+
+_REUSED = "the request id belongs to another request"
 
 
 class Reverify(Rejected):
@@ -123,6 +127,34 @@ def foreign_request() -> Rejected:
     )
 
 
+def reused_request() -> Rejected:
+    """The answer to a caller that has used the request id for another request."""
+    error = Rejected(_REUSED, unchanged=True, next_step="use a new request id for each request")
+    error.metadata["request_id_reused"] = "true"
+    return error
+
+
+def reuse_refusal(kept: log_pb2.Result, actor: str, request_digest: bytes) -> Rejected | None:
+    """Returns the refusal for a request that is not the one that a stored result answers."""
+    if is_foreign(kept, actor, request_digest):
+        return foreign_request()
+    return reused_request() if is_other_request(kept.asker.request_digest, request_digest) else None
+
+
+def check_answer_to(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2.Result:
+    """As `check_result`, and also refuses the stored result of the actor's other request.
+
+    Apply returns that result and changes nothing, so this check needs no level. In a shared
+    entry's result, a rejection replaces the member's result.
+    """
+    members = (member.command for member in command.shared_entry.members)
+    shared = zip(members, result.shared_entry.results, strict=False)  # none after a rejection
+    for asked, answer in [(command, result), *shared]:
+        if is_other_request(answer.asker.request_digest, asked.request_digest):
+            answer.CopyFrom(rejection(log_pb2.REJECTION_REASON_FOREIGN_REQUEST, _REUSED))
+    return check_result(result)
+
+
 def other_format(path: str, own: ObjectFormat) -> OtherFormat:
     """Returns the refusal of a write in format `own` that lost the race for the first ref."""
     return OtherFormat(
@@ -141,11 +173,11 @@ def check_result(result: log_pb2.Result) -> log_pb2.Result:
     """
     if result.WhichOneof("kind") != "rejection":
         return result
-    rejection = result.rejection
-    if rejection.reason == log_pb2.REJECTION_REASON_FOREIGN_REQUEST:
-        raise foreign_request()
-    message = rejection.message or log_pb2.RejectionReason.Name(rejection.reason).lower()
-    raise _REJECTIONS.get(rejection.reason, Rejected)(with_paths(message))
+    reason, message = result.rejection.reason, result.rejection.message
+    if reason == log_pb2.REJECTION_REASON_FOREIGN_REQUEST:
+        raise reused_request() if message == _REUSED else foreign_request()
+    message = message or log_pb2.RejectionReason.Name(reason).lower()
+    raise _REJECTIONS.get(reason, Rejected)(with_paths(message))
 
 
 def with_paths(message: str) -> str:

@@ -23,7 +23,7 @@ from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
-from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.core_client.rejections import foreign_request, reused_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
 from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsMode, LfsOutcome
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -38,6 +38,7 @@ from quorepo.rpc.edge.request.request_context import (
     current_request,
     user_served,
 )
+from quorepo.rpc.edge.request.request_digest import is_other_request
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
@@ -176,7 +177,7 @@ class Imports:
 
         self._forget()
         operation = Operation(name, path, self._clock.now_ms(), origin.actor, lfs_mode=lfs)
-        operation.request_digest = origin.ctx.request_digest if origin.ctx else b""
+        operation.request_digest = origin.request_digest
         if made is not None:
             self._done(operation, made)
         else:
@@ -284,6 +285,9 @@ class Imports:
             is_same = known.request_digest == origin.ctx.request_digest
             if not (is_same and self._is_shown(known, origin.ctx.identity)):
                 raise foreign_request()
+        is_binding = known and known.state in ("running", "done")  # a failed one may be corrected
+        if known and is_binding and is_other_request(known.request_digest, origin.request_digest):
+            raise reused_request()
         return known
 
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:

@@ -14,10 +14,10 @@ from quorepo.cluster.state.lookups.by_key import result_in
 from quorepo.cluster.state.lookups.callers import StoredResult, stored_results
 from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.core_client.rejections import reuse_refusal
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin, Step
-from quorepo.rpc.edge.request.request_context import current_request
+from quorepo.rpc.edge.request.request_digest import is_other_request
 
 STAGING_PREFIX = ".importing/"  # of the path of a repository that is still being filled
 _NUMBERS_AT_ONCE = 4  # also the gap that ends a search: a purge may erase an attempt's result
@@ -34,13 +34,15 @@ class StoredResults:
     ) -> log_pb2.Result | None:
         """Returns one command's result, which may be a rejection, in that repository or in any.
 
-        Raises Rejected if another caller has used the id for a different request.
+        Raises Rejected if the id was used for a different request.
         """
         key, reader = (step.request_id, repository_id), self._states.reader(group)
         found = self._states.right_now(group, lambda state: [result_in(state, *key)])
         [result] = found or [await self._states.in_thread(lambda: reader.result_of(*key))]
-        if result is not None and (ctx := current_request()) and ctx.is_foreign(result):
-            raise foreign_request()
+        if result is None or step.ctx is None:
+            return result
+        if refusal := reuse_refusal(result, step.ctx.identity.user, step.request_digest):
+            raise refusal
         return result
 
     async def applied(
@@ -79,8 +81,13 @@ class StoredResults:
         return await self._states.in_thread(read_all)
 
     async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
-        """Returns those results of `applied` that belong to the origin's actor."""
-        return [one for one in await self.applied(origin, *steps) if one.actor == origin.actor]
+        """Returns those results of `applied` that belong to the origin's actor and request."""
+        return [
+            one
+            for one in await self.applied(origin, *steps)
+            if one.actor == origin.actor
+            and not is_other_request(one.result.asker.request_digest, origin.request_digest)
+        ]
 
     def path_of(self, repository_id: str) -> str:
         """Returns a repository's path, or its last path; empty while it is staged. Blocks."""

@@ -126,6 +126,7 @@ class Change(Work):
         "refs_count",
         "refs_refused",
         "request",
+        "request_digest",
         "via",
         "why",
     )
@@ -147,6 +148,7 @@ class Change(Work):
         self.details: dict[str, object] = {}
         self.request: Any = None  # the protocol's message, from which it fills in the line
         self.is_read = False  # it turned out to change nothing: only a refusal is logged
+        self.request_digest = b""  # of an API call, for its last error
         self.has_new_id = False  # this node chose the request id, so it is no retry
         self.has_parts = False  # that have lines of their own
         self.is_proposed = False  # what it wants may be, or come, in the log

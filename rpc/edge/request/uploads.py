@@ -67,6 +67,11 @@ class Incoming:
         self._bytes_per_s_min = bytes_per_s_min
         self._waited_s, self._checked_bytes = -self._idle_timeout_s, self.received_bytes
 
+    async def discard(self, bytes_max: int) -> None:
+        """Reads to the end, or a little beyond `bytes_max` in all. Raises as `read`."""
+        while self.received_bytes <= bytes_max and await self.read():
+            pass
+
     async def read(self) -> bytes:
         """The next piece; b"" at the end.
 

@@ -1,4 +1,4 @@
-"""A different request under another caller's request id is refused; a true repeat is not."""
+"""A different request under a used request id is refused; a true repeat is not."""
 
 import copy
 import uuid
@@ -21,6 +21,7 @@ from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 
 FOREIGN = "the request id is that of another caller's request"
+REUSED = "the request id belongs to another request"
 UNKNOWN_FIELD = b"\xf8\x7f\x01"  # makes any request another one
 # The first three need a whole cluster, and maintenance has nothing left to do after its first run.
 LEFT_OUT = ("User", "Cluster", "ImportRepository", "Optimize", "Prune")
@@ -72,9 +73,12 @@ def test_every_write_refuses_a_different_request(api, clients, other, app, name)
     if name.endswith("ReceivePack"):  # the same ref, but another object
         different = once.receive_pack(None, "other content", None)
         different[0].header.CopyFrom(call.request[0].header)
+    elif name.endswith("BatchUpdateRefs"):  # each item is a request
+        different.requests[0].MergeFromString(UNKNOWN_FIELD)
     else:
         (different[0] if isinstance(different, tuple) else different).MergeFromString(UNKNOWN_FIELD)
     assert FOREIGN in told(api, other, Call(call.method, different))
+    assert REUSED in told(api, TOKEN, Call(call.method, different))
     assert told(api, TOKEN, call) == first
     # These answers go to the first actor alone.
     if not name.endswith(("FromBundle", "DeleteRepository", "UndeleteRepository")):
@@ -95,8 +99,10 @@ def test_a_write_to_an_absent_repository_is_not_called_applied(clients, app):
         commit(clients[0], f"{app}-absent", "main", request_id)
 
 
+@pytest.mark.parametrize("refusal", [FOREIGN, REUSED], ids=["two callers", "one caller"])
 @pytest.mark.parametrize("entries", [["shared_entry"], ["transaction"] * 2], ids=" ".join)
-def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries):
+def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries, refusal):
+    clients = clients if refusal == FOREIGN else clients[:1] * 2
     core, request_id, branches = api.under_test.core, str(new_request_uuid()), ("one", "two")
     sharing = api.under_test.edge.entry_sharing
     if "shared_entry" not in entries:
@@ -112,7 +118,7 @@ def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries
     assert [one.WhichOneof("kind") for one in raced] == entries
     made = [clients[0].refs.exists(app, f"refs/heads/{branch}") for branch in branches]
     assert [call.exception() is None for call in calls] == made
-    assert FOREIGN in str(calls[made.index(False)].exception())
+    assert refusal in str(calls[made.index(False)].exception())
 
 
 @pytest.mark.usefixtures("other")

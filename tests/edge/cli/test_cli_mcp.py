@@ -163,6 +163,8 @@ async def test_one_line_and_its_conflict_cost_a_few_kilobytes(client, app):
         change = edit("6900)", "1)", branch="side") | {"request_id": str(uuid.uuid4())}
         side = await call("commit", **change)
         assert await call("commit", **change) == side
+        other = change | edit("6901)", "1)", branch="side")
+        assert "belongs to another request" in await call("commit", fails=True, **other)
         (file,) = side["files"]
         assert (side["branch_created"], file["lines_added"], file["lines_removed"]) == (True, 1, 1)
         ours = await call("commit", **edit("6900)", "2)"))

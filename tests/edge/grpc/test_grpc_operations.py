@@ -254,8 +254,9 @@ def test_repeated_request_makes_no_second_commit(api: Api, pushed: str, work: Wo
     first = commit(api, head, action("WRITE", "once", b"1"))
     commit(api, header(pushed), action("WRITE", "between", b"2"))
     head.author.time.seconds += 5
-    again = commit(api, head, action("WRITE", "once", b"other"))
-    assert again == first
+    assert commit(api, head, action("WRITE", "once", b"1")) == first
+    with pytest.raises(Refused, match="belongs to another request"):
+        commit(api, head, action("WRITE", "once", b"other"))
     fetched(work, api, pushed)
     log = work.git("log", "--format=%H", "refs/remotes/o/heads/main").stdout.split()
     assert len(log) == len(set(log)) == 4

@@ -113,7 +113,7 @@ def test_rename_is_seen_at_once_and_only_once(api: Api, pushed: str, work: WorkT
     assert api.call(api.repositories.RenameRepository, request) == answer
     request.new_path = f"{pushed}-elsewhere"
     refused = api.refused(api.repositories.RenameRepository, request)
-    assert "belongs to another rename; nothing was changed" in refused.text
+    assert "belongs to another request; nothing was changed" in refused.text
 
 
 def test_fork_shares_its_packs_until_it_diverges(api: Api, pushed: str, work: WorkTree) -> None:

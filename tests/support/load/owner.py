@@ -205,12 +205,15 @@ class Owner:
         if not self.owned[path].refs or parts.scheme == "https":  # imports do not trust its CA
             return
         password = base64.b64encode(f"{parts.username}:{parts.password}".encode()).decode()
-        request_id = str(uuid.uuid4())
+
+        def new_request() -> tuple[str, str]:
+            asked = self._cluster.url(self._chance.choice(list(self._cluster.nodes)), path)
+            return str(uuid.uuid4()), f"http://{asked.rpartition('@')[2]}"
+
+        request_id, url = new_request()
 
         def imported() -> bool:
-            nonlocal request_id
-            asked = self._cluster.url(self._chance.choice(list(self._cluster.nodes)), path)
-            url = f"http://{asked.rpartition('@')[2]}"
+            nonlocal request_id, url
             imports = self._patient.imports
             try:
                 begun = imports.start(
@@ -227,7 +230,7 @@ class Owner:
             except errors.ApiError as error:
                 if error.conclusion == "rejected":
                     self.done[error.reason] += 1
-                    request_id = str(uuid.uuid4())
+                    request_id, url = new_request()
                 return False
             return True
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
-import copy
 import dataclasses
 import functools
 import logging
@@ -39,12 +38,14 @@ from quorepo.rpc.edge.audit.auditor import AuditedRequest, Auditor
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.calls.error_status import Context, abort
+from quorepo.rpc.edge.grpc.calls.message_digests import MessageDigests
 from quorepo.rpc.edge.health.activity import GET_ACTIVITY, SIGN_IN_SCHEME
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.client_address import FORWARDED_FOR, TrustedProxies
+from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
@@ -54,6 +55,7 @@ from quorepo.rpc.edge.request.request_context import (
     current_request,
     user_served,
 )
+from quorepo.rpc.edge.request.request_digest import LONG_FORM_LEVEL
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.request_ids import new_request_uuid
@@ -418,6 +420,8 @@ class Methods(grpc.GenericRpcHandler):
         if facts.name in _WAITING_METHODS:
             ctx.phases.enter("idle", time.perf_counter())
         ctx.is_read = facts.audited_as_read
+        with skipped_if_unavailable():  # the short form is valid at every level
+            ctx.stores_long_digest = facts.changes and self._directory.level >= LONG_FORM_LEVEL
         ctx.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return ctx
 
@@ -480,6 +484,7 @@ class Methods(grpc.GenericRpcHandler):
                 request_id,
                 may_be_retry=bool(request_id) and not (change.has_new_id or is_shed),
                 in_storage=facts.changes_repository,
+                request_digest=change.request_digest,
             )
             change.failed(error)
         self._metrics.errors.labels(error.reason).inc()
@@ -561,7 +566,7 @@ async def _only(body: HttpBody, change: Change | None) -> Any:
     return request
 
 
-def _decoded(request: Any, change: Change | None) -> Any:
+def _decoded(request: Any, change: Change | None, digests: MessageDigests | None = None) -> Any:
     """Counts a request, and gives it an id if it has none. Raises if it could not be decoded."""
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
@@ -574,23 +579,15 @@ def _decoded(request: Any, change: Change | None) -> Any:
         # Before the digest, so that a retry with this id is the same request.
         if getattr(change.request, "request_id", None) == "":
             change.request.request_id, change.has_new_id = str(new_request_uuid()), True
-        ctx.note_request(change.action.encode())
-        ctx.note_request(_without_secret(request).SerializeToString(deterministic=True))
-    return request
-
-
-def _without_secret(request: Message) -> Message:
-    """Returns the request without `authorization`, so that nobody can test guessed passwords
-    against its stored digest."""
-    if "authorization" in request.DESCRIPTOR.fields_by_name:
-        request = copy.copy(request)
-        request.ClearField("authorization")
+        digests = digests or MessageDigests(change.action, is_stream=False)
+        ctx.request_digest = change.request_digest = digests.add(request)
     return request
 
 
 async def _all_decoded(requests: AsyncIterator[Any], change: Change | None) -> AsyncIterator[Any]:
+    digests = None if change is None else MessageDigests(change.action, is_stream=True)
     async for request in requests:
-        yield _decoded(request, change)
+        yield _decoded(request, change, digests)
 
 
 def _encoded(response: Message) -> bytes:

@@ -150,6 +150,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                         await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
                 except StorageFull as error:  # a retry gets its first answer without a build
                     no_space = error
+                    await incoming.discard(limits.push_bytes_max)  # completes the request's digest
 
                 async def build(view: RepositoryView) -> Built:
                     if no_space is not None:

@@ -22,6 +22,7 @@ from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.grpc.calls.error_status import NameConflict, ReferencesMismatch, to_status
 from quorepo.rpc.edge.grpc.calls.interceptor import caller, end_after_answer
+from quorepo.rpc.edge.grpc.calls.message_digests import ref_update_digest
 from quorepo.rpc.edge.grpc.services.common.read_messages import ANSWER_BYTES_MAX
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
@@ -145,11 +146,13 @@ class RefUpdates:
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
+                message = request.requests[number]
                 error = await self._retries.final_error(
                     outcome.answer,
                     identity,
                     outcome.request_id,
-                    may_be_retry=bool(request.requests[number].request_id),
+                    may_be_retry=bool(message.request_id),
+                    request_digest=ref_update_digest(whole.request_digest, message),
                 )
                 outcomes[number] = UpdateOutcome(outcome.request_id, error)
                 self._metrics.errors.labels(error.reason).inc()
@@ -299,6 +302,8 @@ class RefUpdates:
         view = ready.view
         note_repository(view.path, view.repository_id)
         origin = self._origins.new(identity.user, request.request_id.bytes)
+        digest = ref_update_digest(origin.request_digest, request.message)
+        origin = dataclasses.replace(origin, own_digest=digest)
         try:
             result = await self._commit_changes(request, ready, origin, timeout_s)
         except Rejected:  # a retry's objects may have been pruned, or the rules changed

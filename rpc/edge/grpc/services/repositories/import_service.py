@@ -109,11 +109,13 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         origin = self._origins.of(header)
         with self._new.recording_outcome("bundle", path) as log_fields:
             made = await self._new.made_before(path, origin)
-            if made is None:
+            on_bytes = self._metrics.bytes_received.labels("bundle").inc
+            incoming = Incoming(request.chunks(), self._limits.request_idle_s, on_bytes)
+            if made is not None:  # only its last message tells a retry from another bundle
+                await incoming.discard(self._limits.push_bytes_max)
+                made = await self._new.made_before(path, origin) or made
+            else:
                 self._new.check_space()
-                on_bytes = self._metrics.bytes_received.labels("bundle").inc
-                idle_s = self._limits.request_idle_s
-                incoming = Incoming(request.chunks(), idle_s, on_bytes)
                 # Below that level, the caller could not ask for an exception.
                 refuses = (
                     not header.allow_missing_lfs and self._cluster.level >= _ALLOW_MISSING_LEVEL

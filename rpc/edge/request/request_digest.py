@@ -1,0 +1,59 @@
+"""The digest that tells a retry from another request with the same id.
+
+Apply stores it with each result. It has up to three parts, in this order:
+
+    exact  16 bytes  the messages as they were sent
+    head    8 bytes  the first message, without what a retry may change
+    whole   8 bytes  the same for all messages, however their content was split
+
+A stream has no `whole` before its end. The *short form* has only `exact`, and stands for a request
+whose three digests are equal. Nodes of 0.14.0 write that form for every request, and compare
+digests as a whole. So below `LONG_FORM_LEVEL`, only a request that needs the long form stores it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from quorepo.cluster.state.machine.commands import EXACT_DIGEST_BYTES
+
+LONG_FORM_LEVEL = 17
+_PART_BYTES = 8
+
+
+def chained(digest: bytes, *pieces: bytes) -> bytes:
+    """Returns the digest that continues `digest` with the pieces."""
+    for piece in pieces:
+        hasher = hashlib.sha256(digest)
+        hasher.update(piece)
+        digest = hasher.digest()[:EXACT_DIGEST_BYTES]
+    return digest
+
+
+def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
+    """Returns the request's digest, in the short form if that says the same."""
+    if exact == head == whole:
+        return exact
+    return exact[:EXACT_DIGEST_BYTES] + head[:_PART_BYTES] + whole[:_PART_BYTES]
+
+
+def long_form(digest: bytes) -> bytes:
+    """Returns the digest with its head and whole spelled out."""
+    return digest + 2 * digest[:_PART_BYTES] if len(digest) == EXACT_DIGEST_BYTES else digest
+
+
+def is_same_request(stored: bytes, asked: bytes) -> bool:
+    """Returns whether both digests are of one request, as far as both streams were read."""
+    if stored[:EXACT_DIGEST_BYTES] == asked[:EXACT_DIGEST_BYTES]:
+        return True
+    first, second = (long_form(digest)[EXACT_DIGEST_BYTES:] for digest in (stored, asked))
+    return bool(first and second) and (first.startswith(second) or second.startswith(first))
+
+
+def is_other_request(stored: bytes, asked: bytes) -> bool:
+    """Returns whether the digests prove that a result is not that of the asking request."""
+    if not stored or not asked or is_same_request(stored, asked):
+        return False
+    # A node of 0.14.0 may have stored this very request, with another token or other chunks.
+    may_vary = long_form(asked) != long_form(asked[:EXACT_DIGEST_BYTES])
+    return not (may_vary and len(stored) == EXACT_DIGEST_BYTES)
