@@ -21,6 +21,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
@@ -67,6 +68,10 @@ _ELSEWHERE = (
     "if that server will be retired, or is this cluster under another name, check that "
     "`git lfs push --all` has sent them here"
 )
+_WITHHELD = (
+    "LFS files are missing here: {}; a fork needs them even if other files may be missing, so "
+    "upload them with `git lfs push --all REMOTE BRANCH`, then push again"
+)
 _WRONG_SIZE = (
     "LFS pointers do not match the sizes of their files: {}; `quorepo lfs files` shows the "
     "sizes: correct the pointers in the commits that add them"
@@ -84,6 +89,7 @@ class LfsChecker:
     Lives in the edge's event loop.
     """
 
+    fork_walks: ForkWalks
     guard: Guard
     states: States
     workers: WorkerPool
@@ -125,9 +131,10 @@ class LfsChecker:
             owners = {lock.path.encode(): lock.owner for lock in locks if lock.owner != user}
             checks += self._lock_checks(ctx.identity, view, new, owners)
 
-        if (had_files or verified.needs_lfs_files) and not allows_missing:
+        needs_files = (had_files or verified.needs_lfs_files) and not allows_missing
+        if needs_files or (had_files and self._withholds(ctx, view)):
             words = _NOT_IN_BUNDLE if is_bundle else _ABSENT
-            missing = functools.partial(self._missing, ctx, verified, new, words)
+            missing = functools.partial(self._missing, ctx, verified, new, words, allows_missing)
 
             async def check_files(left: Sequence[RefChange]) -> list[str]:
                 reasons = await self._reasons(view, missing, left)
@@ -229,6 +236,7 @@ class LfsChecker:
         verified: Verified,
         packs: list[NewPack],
         absent_words: str,
+        allows_missing: bool,
         tips: list[bytes],
         accepted: list[bytes],
         commits_max: int,
@@ -237,16 +245,19 @@ class LfsChecker:
         view, stored = verified.target.view, verified.target.describe(self.states)
         found = await self._run(stored, FindPointers(packs, tips, accepted, commits_max))
         pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
-        if not pointers:
+        if not found:
             return [""] * len(tips)
 
         sizes: dict[bytes, int] = {}
+        withheld: set[bytes] = set()
         if view is not None:
-            oids = [pointer.oid for pointer in pointers]
+            oids = [one.oid for one in found]
             files = await self.states.in_group(
                 view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
             )
-            sizes = {oid: file.size for oid, file in files.items()}
+            if self._withholds(ctx, view):
+                withheld = await self.fork_walks.withheld_files(view, files)
+            sizes = {oid: file.size for oid, file in files.items() if oid not in withheld}
         absent = [
             p for p in pointers if p.oid not in sizes and p.oid not in verified.lost_lfs_files
         ]
@@ -254,7 +265,7 @@ class LfsChecker:
 
         reasons = [""] * len(tips)
         for some, words in ((wrong, _WRONG_SIZE), (absent, absent_words)):
-            if some:
+            if some and not allows_missing:
                 job = FindUses(packs, tips, accepted, some, await self.own_urls())
                 by_tip = await self._run(stored, job)
                 for position, uses in enumerate(by_tip):
@@ -262,7 +273,16 @@ class LfsChecker:
                         ctx.warn(_ELSEWHERE)
                     elif uses.count:
                         reasons[position] = words.format(_listed(uses))
+
+        # Nothing excuses such a pointer: once a ref reaches it, the file can be downloaded.
+        if paths := [one.path for one in found if one.oid in withheld]:
+            reason = _WITHHELD.format(_listed(Paths(len(paths), paths[:1])))
+            return [why or reason for why in reasons]
         return reasons
+
+    def _withholds(self, ctx: RequestContext, view: RepositoryView | None) -> bool:
+        """Whether the repository is a fork, and the caller may not read all its source's files."""
+        return bool(view and view.row.forked_from) and not self.guard.may(ctx.identity, "admin")
 
     async def own_urls(self) -> list[str]:
         """The cluster's addresses, as `.lfsconfig` may name them.

@@ -47,3 +47,17 @@ def fork(api, client, app):
 
 def test_a_fork_serves_no_file_that_its_refs_never_reached(fork):
     assert readable(fork) == {KEPT, UNNAMED}
+
+
+@pytest.mark.parametrize("options", [[], ["--push-option=allow-missing-lfs"]])
+def test_a_push_points_to_such_a_file_only_after_uploading_it(api, fork, work, options):
+    url = api.under_test.url(fork.path, fork.headers["Authorization"].removeprefix("Bearer "))
+    work.commit("guessed", {"guess": pointer(SECRET)})
+    refused = work.git("push", *options, url, "main", check=False)
+    assert "LFS files are missing here: 'guess'" in refused.stderr
+    assert readable(fork) == {KEPT, UNNAMED}
+
+    assert fork.codes("upload", KEPT, SECRET) == ["nothing", "link"]
+    fork.upload(SECRET)
+    work.git("push", *options, url, "main")
+    assert readable(fork) == {KEPT, UNNAMED, SECRET}
