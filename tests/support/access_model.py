@@ -18,6 +18,10 @@ def folders_of(path):
     return [path[: end + 1] for end, character in enumerate(path) if character == "/"]
 
 
+class CreatorsRole(int):
+    """Marks the role that a user got by creating a repository."""
+
+
 class Model:
     def __init__(self, users):
         self.names = {user: {user, ANYONE} for user in (*users, ANONYMOUS)}  # whose grants count
@@ -27,7 +31,12 @@ class Model:
     def roles(self, path, own=()):
         """The role of each name on a repository at this path that has these own grants."""
         layers = [self.folders.get(folder, {}) for folder in folders_of(path)]
-        return {name: role for layer in (*layers, dict(own)) for name, role in layer.items()}
+        own = {
+            name: role
+            for name, role in dict(own).items()
+            if not isinstance(role, CreatorsRole) or self.role(name, path) >= WRITE
+        }
+        return {name: role for layer in (*layers, own) for name, role in layer.items()}
 
     def role(self, user, path, own=()):
         roles = self.roles(path, own)
@@ -52,7 +61,7 @@ class Model:
     def add(self, user, path, kept=()):
         own = self.own[path] = {name: NONE for name in kept if name != user}
         if self.role(user, path, own) < ADMIN:
-            own[user] = ADMIN
+            own[user] = CreatorsRole(ADMIN)
 
 
 class World:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.lookups.history import former_paths
 from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
@@ -45,7 +46,14 @@ def grants_in(directory: Connection, scopes: Sequence[str]) -> list[GrantRow]:
 def place_in(directory: Connection, key: str, path: str) -> Place:
     """Returns who has which role on a repository at a path."""
     scopes = [key, *folders_above(path)]
-    return Place.of(scopes, grants_in(directory, scopes))
+    return place_of(directory, scopes, grants_in(directory, scopes))
+
+
+def place_of(directory: Connection, scopes: Sequence[str], grants: Iterable[GrantRow]) -> Place:
+    """Returns the place that these grants make, without a creator's grant that does not count."""
+    has_access = has_format(directory, ACCESS_FORMAT)
+    suspended = suspended_grants(directory, scopes) if has_access else []
+    return Place.of(scopes, (grant for grant in grants if grant not in suspended))
 
 
 def rules_in(directory: Connection, scopes: Iterable[str]) -> set[tuple[str, str, bytes]]:

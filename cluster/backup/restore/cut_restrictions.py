@@ -15,6 +15,7 @@ from quorepo.cluster.backup.restore.archived_access import (
     grants_in,
     last_path,
     place_in,
+    place_of,
 )
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.state.lookups.history import former_paths
@@ -24,7 +25,7 @@ from quorepo.cluster.state.lookups.restrictions import (
     last_released,
     last_undeletable,
 )
-from quorepo.cluster.state.role_changes import Gain, Place, gains
+from quorepo.cluster.state.role_changes import Gain, gains
 
 _CLOCK_SKEW_MS = 60_000  # the groups may have different leaders
 
@@ -64,7 +65,8 @@ def missing_restrictions(
                 return
     folders = folders_above(source_path)
     grants = [*grants_in(directory, folders), *last_grants(directory, source, 0)]
-    for gain in gains(Place.of([source, *folders], grants), place_in(directory, key, path)):
+    before = place_of(directory, [source, *folders], grants)
+    for gain in gains(before, place_in(directory, key, path)):
         is_kept = gain.lifts_exclusion or gain.old_scope == key
         if is_kept and not _was_changed_later(draft, gain, key):
             yield gain

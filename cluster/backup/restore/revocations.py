@@ -10,7 +10,12 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
-from quorepo.cluster.backup.restore.archived_access import folders_above, last_path, place_in
+from quorepo.cluster.backup.restore.archived_access import (
+    folders_above,
+    last_path,
+    place_in,
+    place_of,
+)
 from quorepo.cluster.backup.restore.draft import Draft, wrap
 from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
 from quorepo.cluster.groups import GROUP_DIRECTORY
@@ -137,7 +142,7 @@ class _Comparison:
             if last and folders_above(last) != folders_above(path) and not is_temporary(last):
                 scopes = [key, *folders_above(last)]
                 grants = [grant for scope in scopes for grant in by_scope[scope]]
-                yield Move(key, path, last, Place.of(scopes, grants))
+                yield Move(key, path, last, place_of(self._later, scopes, grants))
 
     def undeletions(self, own_storage: Collection[Connection]) -> Iterator[Move]:
         """Yields the deleted repositories that came back later, and can be undeleted again."""

@@ -14,6 +14,7 @@ from quorepo.cluster.state.machine.schema.local_indexes import (
 )
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     CALLBACK,
+    CREATOR,
     MIRROR,
     MIRROR_ASKED,
     MIRROR_STATE,
@@ -124,9 +125,9 @@ def other_settings(connection: Connection, repository_id: str, name: str) -> lis
 
     query = (
         "SELECT 'grant' FROM grants WHERE scope = ?1 UNION SELECT kind FROM policies"
-        " WHERE scope = ?1 AND NOT (kind GLOB ?2 || '*' AND name = ?3)"
+        " WHERE scope = ?1 AND kind != ?4 AND NOT (kind GLOB ?2 || '*' AND name = ?3)"
     )
-    return [row[0] for row in connection.execute(query, (repository_id, MIRROR, name))]
+    return [row[0] for row in connection.execute(query, (repository_id, MIRROR, name, CREATOR))]
 
 
 def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[str, int]]:

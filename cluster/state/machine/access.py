@@ -25,6 +25,7 @@ from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     BINDING,
+    CREATOR,
     MIRROR,
     MIRROR_ASKED,
     MIRROR_STATE,
@@ -264,12 +265,23 @@ def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
     check_rows(context.connection, "grants", subject, scope)
     if not command.role:
         if _write(context, "DELETE FROM grants WHERE subject = ? AND scope = ?", subject, scope):
+            _mark_creator(context, command)
             return _done(context, "revoke", subject, scope)
         return _missing(f"{subject!a} has no grant on exactly {path!a}")
     if not subject.startswith("@") and not _has_user(context, subject):
         return _no_user(subject)
     _write(context, "INSERT OR REPLACE INTO grants VALUES (?, ?, ?)", subject, scope, command.role)
+    _mark_creator(context, command)
     return _done(context, "grant", subject, scope, command.role)
+
+
+def _mark_creator(context: Context, command: access_pb2.SetGrant) -> None:
+    """Marks a creator's grant, or removes the mark of one that the command has replaced."""
+    key, user = (CREATOR, command.scope, ""), command.subject.encode()
+    if command.of_creator:
+        _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, user)
+    elif _record(context, *key) == user:
+        _write(context, "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?", *key)
 
 
 def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:

@@ -303,21 +303,25 @@ class SetGrant(_message.Message):
     SUBJECT_FIELD_NUMBER: _builtins.int
     SCOPE_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
+    OF_CREATOR_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     """a user, `@group` or `@anyone`"""
     scope: _builtins.str
     role: _builtins.str
     """none, read, write, admin; empty: removes the grant"""
+    of_creator: _builtins.bool
+    """level 17: this `admin` on a repository counts only while the user may write in its folder"""
     def __init__(
         self,
         *,
         subject: _builtins.str = ...,
         scope: _builtins.str = ...,
         role: _builtins.str = ...,
+        of_creator: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["role", b"role", "scope", b"scope", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["of_creator", b"of_creator", "role", b"role", "scope", b"scope", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

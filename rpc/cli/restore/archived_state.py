@@ -18,6 +18,7 @@ from quorepo.cluster.state.machine.effects import object_format_of
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.policy_kinds import CREATOR
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -63,6 +64,7 @@ class ArchivedRepository:
             "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
             " AND role != 'none'"  # `Restrictions` has those
             " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
+            " AND kind != :creator"
         )
         granted = {f"grant {role} for {subject}" for subject, role in kept.items()}
         return [
@@ -70,7 +72,7 @@ class ArchivedRepository:
             for scope in sorted(
                 set(Resource(self.path, own).scopes) - set(Resource(new_path).scopes)
             )
-            for (what,) in state.execute(query, {"scope": scope})
+            for (what,) in state.execute(query, {"scope": scope, "creator": CREATOR})
             if what not in granted
         ]
 

@@ -10,11 +10,12 @@ import dataclasses
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import get_args
 
+from quorepo.cluster.state.lookups.creators import creator_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow, folder_policies_around
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, MIRROR
 from quorepo.rpc.edge.access.bindings import conditions_text, stored_bindings
-from quorepo.rpc.edge.access.grants import grants_on, may
+from quorepo.rpc.edge.access.grants import grants_on, in_force, may
 from quorepo.rpc.edge.access.mirror_records import decoded, is_sealed, nearest_folder
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.signed_tokens import AccessClaims
@@ -151,8 +152,12 @@ class AccessList:
         if identity is None:
             return None
         part = resource if grant.scope in resource.scopes else self.directory.resource(path)
+        if not in_force(self.directory, [grant], part):
+            return None
         entry = AccessEntry(kind="user", name=name, path=path, subject=grant.subject)
         entry.reason = f"{grant.subject} is granted {grant.role}"
+        if grant.role == "admin" and grant in self.directory.rows(creator_grants, grant.scope):
+            entry.reason += " as its creator"
         if grant in grants_on(self.directory, name, part):
             entry.operations.extend(self._allowed(identity, part, grant.role))
         elif grant.role == "admin":  # see `administers`

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from quorepo.cluster.state.lookups import callers
+from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.paths import is_temporary
@@ -34,7 +37,19 @@ def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
 def grants_on(directory: Directory, account: str, resource: Resource) -> list[GrantRow]:
     """Returns the grant that decides on a resource, for the user, each group and `@anyone`."""
     found = directory.rows(access.grants_on, subjects_of(directory, account), resource.scopes)
-    return deciding_grants(found, resource)
+    return deciding_grants(in_force(directory, found, resource), resource)
+
+
+def in_force(
+    directory: Directory, grants: Iterable[GrantRow], resource: Resource
+) -> list[GrantRow]:
+    """Returns the grants, without the creator's if its user may not write in the folder."""
+    return [
+        grant
+        for grant in grants
+        if (grant.scope, grant.role) != (resource.repository_id, "admin")
+        or grant not in directory.rows(suspended_grants, resource.scopes)
+    ]
 
 
 def role_on(directory: Directory, account: str, resource: Resource) -> Role:
@@ -46,6 +61,7 @@ def former_role_on(directory: Directory, account: str, resource: Resource) -> Ro
     """Returns a user's role on a deleted repository, counting the grants that ended with it."""
     subjects = subjects_of(directory, account)
     ended = directory.rows(callers.ended_grants, subjects, resource.repository_id)
+    ended = in_force(directory, ended, resource)
     grants = deciding_grants([*ended, *grants_on(directory, account, resource)], resource)
     return highest(grant.role for grant in grants)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.rpc.edge.request.rights import ANYONE, ROLES, Resource, deciding_grants
@@ -22,6 +23,7 @@ def reaching(
     found: dict[GrantRow, str] = {}
     for resource in resources:
         above = access.grants_on(connection, names, resource.scopes)
+        above = [grant for grant in above if _counts(connection, grant, resource.path)]
         for grant in deciding_grants(above, resource):
             found[grant] = grant.scope if grant.scope.endswith("/") else resource.path
     if folders := {resource.path for resource in resources if resource.path.endswith("/")}:
@@ -44,5 +46,27 @@ def reaching_as_group(connection: Connection, user: str, group: str) -> list[tup
     return reaching(connection, user, resources)
 
 
+def page_in_force(
+    connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
+) -> list[tuple[GrantRow, str]]:
+    """Returns a page of `access.grants_below`, without the creators' grants that do not count."""
+    page: list[tuple[GrantRow, str]] = []
+    while len(page) < limit:
+        rows = access.grants_below(connection, path, subject, after, limit)
+        page += [row for row in rows if _counts(connection, *row)]
+        if len(rows) < limit:
+            break
+        last, _ = rows[-1]
+        after = (last.subject, last.scope)
+    return page[:limit]
+
+
 def _grants_of(connection: Connection, subject: str, folder: str) -> list[tuple[GrantRow, str]]:
-    return access.grants_below(connection, folder, subject, ("", ""), -1)  # -1: no limit
+    rows = access.grants_below(connection, folder, subject, ("", ""), -1)  # -1: no limit
+    return [(grant, path) for grant, path in rows if _counts(connection, grant, path)]
+
+
+def _counts(connection: Connection, grant: GrantRow, path: str) -> bool:
+    if grant.role != "admin" or grant.scope.endswith("/"):
+        return True
+    return grant not in suspended_grants(connection, Resource(path, grant.scope).scopes)

@@ -14,12 +14,13 @@ from functools import partial
 
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups import restrictions as lookups
+from quorepo.cluster.state.lookups.creators import creator_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.role_changes import Gain, Place, gains
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
 from quorepo.rpc.edge.access.access_changes import AccessChanges
-from quorepo.rpc.edge.access.grants import grants_on
+from quorepo.rpc.edge.access.grants import grants_on, in_force
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import is_sealed
 from quorepo.rpc.edge.reads.directory import Directory
@@ -196,12 +197,14 @@ class Restrictions:
         if not (differing or ended or is_unsealed):
             return Transfer(self, source, target)
         subjects = {ANYONE, *(grant.subject for grant in (*differing, *(ended or ())))}
+        if target.repository_id:  # a creator's grant may count in only one of the folders
+            subjects.update(grant.subject for grant in rows(creator_grants, target.repository_id))
         grants = rows(access.grants_on, tuple(sorted(subjects)), old + entered)
-        before = Place.of(old, [*grants, *(ended or ())])
+        before = Place.of(old, in_force(self.directory, [*grants, *(ended or ())], source))
         if is_unsealed:  # on the source, these roles gave nothing
             deciding = before.deciding.values()
             before = Place.of(old, (one for one in deciding if one.role not in ("read", "write")))
-        found = gains(before, Place.of(new, grants))
+        found = gains(before, Place.of(new, in_force(self.directory, grants, target)))
         return Transfer(self, source, target, found, is_partial or is_unsealed)
 
     @staticmethod

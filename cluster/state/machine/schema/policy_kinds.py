@@ -86,6 +86,11 @@ OPENPGP_KEY: Final = "openpgp key"
 # Deletion: with its user, also in a restore.
 VALID_SINCE: Final = "valid since"
 
+# Marks a user's `admin` on a repository as its creator's grant (lookups/creators.py).
+# Key: repository id, "". Record: the user's name.
+# Deletion: by the next `SetGrant` for that user on the repository.
+CREATOR: Final = "creator"
+
 # Details of the history.
 
 # Key: index of the entry that set the rule, "". Record: as for RULE.

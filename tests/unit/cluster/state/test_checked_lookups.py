@@ -24,6 +24,7 @@ from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.lookups import (
     by_key,
     callers,
+    creators,
     eviction,
     forks,
     history,
@@ -105,6 +106,7 @@ DIRECTORY = [
     ChangeAccess(set_issuer={"name": "ci", "record": b"keys"}),
     ChangeAccess(revoke_issued={"issuer": "ci", "sub": "job"}),
     ChangeAccess(set_signing_key={"key": b"secret"}),
+    ChangeAccess(set_grant={"subject": "ann", "scope": "app", "role": "admin", "of_creator": True}),
 ]
 DIRECTORY_LOOKUPS = [
     (access.usable_credentials, "token", TOKEN),
@@ -124,6 +126,7 @@ DIRECTORY_LOOKUPS = [
     (by_key.path_in, "team/app"),
     (by_key.result_in, request_id(1_000_006), None),
     (callers.ended_grants, ("bob",), "gone"),
+    (creators.suspended_grants, ("app", "team/")),
     (members.checked_level,),
     (members.desired_members,),
     (members.join_tokens,),

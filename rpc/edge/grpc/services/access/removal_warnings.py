@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Literal
 
+from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.locks import lock_counts
 from quorepo.rpc.edge.access.access_list import AccessList, overlap
@@ -165,8 +166,10 @@ class RemovalWarnings:
             if name.startswith("@") and not self.directory.rows(access.users, name, "", 1):
                 yield f"group {name!r} has no member left; its grants stay"
         for path in sorted(path for path, roles in loss.roles.items() if "admin" in roles):
-            scopes = self.directory.resource(path).scopes[:-1] or ("/",)
-            for subject in await self.directory.many_rows(access.admins_on, scopes):
+            scopes = self.directory.resource(path).scopes
+            admins = await self.directory.many_rows(access.admins_on, scopes[:-1] or ("/",))
+            suspended = {grant.subject for grant in self.directory.rows(suspended_grants, scopes)}
+            for subject in set(admins) - suspended:
                 if any(map(self.logins_of, await self._members(subject))):
                     break
             else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE
@@ -16,6 +17,7 @@ from quorepo.rpc.edge.grpc.services.common.integrations import Found, Integratio
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.names import last_argument
 from quorepo.v1.access_pb2 import Binding
 
 _NAMED_MAX = 20
@@ -59,7 +61,8 @@ class PathWarnings:
             if old_path == now.path:
                 return stopped
             old = now._replace(path=old_path)
-            return stopped + _bounded(self._rules_left(old, now)) + _bounded(self._moved(old, now))
+            lost = self._creator_left(old, now) + _bounded(self._rules_left(old, now))
+            return stopped + lost + _bounded(self._moved(old, now))
         except Unavailable as error:  # the change itself is done
             return [f"could not check the rules, integrations and bindings ({error.message})"]
 
@@ -74,6 +77,17 @@ class PathWarnings:
         entered = [scope for scope in new.scopes[1:] if scope not in old.scopes]
         bindings = self._bindings(new, [new.path, *entered])
         return [_arrival(name, new) for name, paths in bindings.items() if not _covers(paths, old)]
+
+    def _creator_left(self, old: Resource, new: Resource) -> list[str]:
+        rows = self.directory.rows
+        return [
+            f"{grant.subject} created {new.path!r} but may not write in its new folder, and so is "
+            f"no longer its admin; to keep that: `quorepo access grant {grant.subject} admin "
+            f"{last_argument(new.path)}`"
+            for grant in rows(suspended_grants, new.scopes)
+            if grant not in rows(suspended_grants, old.scopes)
+            and grant in rows(access.grants_on, (grant.subject,), (grant.scope,))
+        ]
 
     def _rules_left(self, old: Resource, new: Resource) -> list[str]:
         left = tuple(scope for scope in old.scopes if scope not in new.scopes)

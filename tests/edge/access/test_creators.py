@@ -1,0 +1,85 @@
+"""A creator's grant counts only while its user may write in the repository's folder."""
+
+import pytest
+from support.access import add_user, can_fetch, create, fork, grant, listed, revoke
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.levels import raise_level, starting_at
+
+from quorepo import Client
+from quorepo.cluster.state.levels import BASE_LEVEL
+
+
+@pytest.fixture
+def creator(api, client, team):
+    """A member of `@TEAM`, who has created `TEAM/app`."""
+    user = add_user(api)
+    client.users.add_to_group(f"@{team}", user.user)
+    grant(api, f"@{team}", "write", f"{team}/")
+    create(api, f"{team}/app", user.token)
+    return user
+
+
+def test_a_creator_is_admin_only_while_in_the_team(api, client, team, creator):
+    app, name = f"{team}/app", creator.user
+    reasons = [entry.reason for entry in client.access.who(app)]
+    assert f"{name} is granted admin as its creator" in reasons
+
+    change = client.users.remove_from_group(f"@{team}", name)
+    assert not change.remaining
+    assert f"{app!r} has no admin left, except those of '/'" in change.warnings
+    assert not can_fetch(api, app, creator.token)
+    assert listed(api, creator.token, path_prefix=team) == []
+    assert name not in [entry.name for entry in client.access.who(f"{team}/")]
+
+    client.users.add_to_group(f"@{team}", name)
+    assert client.access.check(name, app).role == "admin"
+
+
+def test_a_creator_who_may_only_read_the_folder_is_a_reader(api, client, team, creator):
+    grant(api, f"@{team}", "read", f"{team}/")
+    assert client.access.check(creator.user, f"{team}/app").role == "read"
+
+
+def test_an_explicit_grant_outlasts_the_membership_and_only_it_is_listed(
+    api, client, team, creator
+):
+    for name in "abc":
+        create(api, f"{team}/{name}", creator.token)
+    grant(api, creator.user, "admin", f"{team}/b")
+    revoke(api, f"@{team}", f"{team}/")
+    assert listed(api, creator.token, path_prefix=team) == [f"{team}/b"]
+    assert [one.path for one in client.access.list(f"{team}/", page_size=1)] == [f"{team}/b"]
+
+
+def test_a_move_says_when_the_creator_loses_or_regains_the_role(api, client, team, creator):
+    app, moved = f"{team}/app", f"{team}-other/app"
+    [warning] = client.repositories.rename(app, moved).warnings
+    assert f"`quorepo access grant {creator.user} admin {moved}`" in warning
+    assert not can_fetch(api, moved, creator.token)
+    [warning] = client.repositories.rename(moved, app).warnings
+    assert f"{creator.user} (admin)" in warning
+
+
+def test_a_fork_keeps_out_the_creator_who_was_excluded_from_its_folder(api, team):
+    user = add_user(api, "write", f"{team}/")
+    create(api, f"{team}/secret/app", user.token)
+    grant(api, user.user, "none", f"{team}/secret/")
+    fork(api, f"{team}/secret/app", f"{team}/copy")
+    assert listed(api, user.token, path_prefix=team) == []
+
+
+def test_a_grant_from_before_the_upgrade_stays_and_a_revocation_names_it(tmp_path):
+    with starting_at(BASE_LEVEL), serving_api(tmp_path / "data") as api:
+        user = add_user(api, "write", "team/")
+        create(api, "team/old", user.token)
+        assert not any(
+            one.change_access.set_grant.of_creator for one in api.under_test.core.commands
+        )
+        raise_level(api.under_test)
+        create(api, "team/new", user.token)
+
+        with Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as admin:
+            change = admin.access.revoke(user.user, "team/")
+        assert [one.path for one in change.remaining] == ["team/old"]
+        assert listed(api, user.token) == ["team/old"]
