@@ -7,7 +7,7 @@ the disk, because below half of the reserve the leader refuses them too.
 
 from __future__ import annotations
 
-from quorepo.cluster.state.machine.schema.policy_kinds import RULE
+from quorepo.cluster.state.machine.schema.policy_kinds import RULE, SIGN_OUT
 from quorepo.internal.v1 import access_pb2, log_pb2
 
 # The free space is measured only a few times a second, and a record's size is the user's choice.
@@ -50,7 +50,8 @@ def _restricts(change: access_pb2.ChangeAccess) -> bool:
         case "set_grant":
             return change.set_grant.role != "admin"  # any other role may replace a higher one
         case "set_policy":
-            return not change.set_policy.record or change.set_policy.kind == RULE  # as a quota is
+            policy = change.set_policy
+            return not policy.record or policy.kind in (RULE, SIGN_OUT)  # a quota is a rule
         case "set_issuer":
             return not change.set_issuer.record
         case "set_signing_key":

@@ -32,6 +32,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     MIRROR,
     OPENPGP_CERTIFICATE,
     PAST,
+    SIGN_OUT,
     WEBHOOK,
 )
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
@@ -123,6 +124,7 @@ class _Comparison:
         yield from self._bindings()
         yield from self._issuers()
         yield from self._secrets()
+        yield from self._sign_outs()
         yield from self._pasts()
         yield from self._webhooks_and_mirrors()
 
@@ -324,6 +326,12 @@ class _Comparison:
                 )
                 where = self._path(scope) or scope
                 yield f"the callback on {where} has its later secret, or is stopped", None
+
+    def _sign_outs(self) -> _Changes:
+        rows = self._later.execute("SELECT * FROM policies WHERE kind = ?", (SIGN_OUT,)).fetchall()
+        insert = "INSERT OR IGNORE INTO policies VALUES (?, ?, ?, ?)"
+        if count := sum(self._own.execute(insert, row).rowcount for row in rows):
+            yield f"{count} session(s) of the web pages are signed out", None
 
     def _pasts(self) -> _Changes:
         """Closes a repository's earlier moments to readers if its `past` policy changed later. It

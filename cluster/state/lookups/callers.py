@@ -10,6 +10,7 @@ from typing import NamedTuple
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.policy_kinds import SIGN_OUT
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.internal.v1 import log_pb2
 
@@ -48,6 +49,13 @@ def ended_grants(
         (json.dumps(subjects), repository_id),
     )
     return [GrantRow._make(row) for row in rows]
+
+
+def sign_outs(connection: Connection, session: str) -> list[str]:
+    """Returns a row if the session with this name was signed out."""
+    check_rows(connection, "policies", SIGN_OUT, "/", session)
+    query = "SELECT name FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
+    return [name for (name,) in connection.execute(query, (SIGN_OUT, session))]
 
 
 def granted_since(

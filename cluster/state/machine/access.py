@@ -20,7 +20,7 @@ from quorepo.cluster.state.machine.history_details import (
 from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
-from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL
+from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL, SIGN_OUT_LEVEL
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import (
@@ -32,18 +32,25 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
     OPENPGP_CERTIFICATE,
     OPENPGP_KEY,
     RULE,
+    SIGN_OUT,
     VALID_SINCE,
     WEBHOOK,
     WEBHOOK_CURSOR,
     WEBHOOK_SKIP,
     WEBHOOK_STATE,
 )
-from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
+from quorepo.cluster.state.machine.schema.row_checks import (
+    check_each,
+    check_indexed,
+    check_rows,
+    check_span,
+)
 from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES, NOT_YET
 from quorepo.internal.v1 import access_pb2, log_pb2, webhook_pb2
 from quorepo.storage.errors import FatalError
 
 _UINT32_MAX = (1 << 32) - 1
+_SIGN_OUTS_DROPPED_MAX = 100  # by one entry
 
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
@@ -384,7 +391,18 @@ def _store_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
     if command.kind == RULE and level_reached(context) >= RULE_VERSION_LEVEL:
         record_rule_version(context, command.record)
+    if command.kind == SIGN_OUT and level_reached(context) >= SIGN_OUT_LEVEL:
+        _drop_expired_sign_outs(context)
     return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
+
+
+def _drop_expired_sign_outs(context: Context) -> None:
+    rows = "FROM policies WHERE kind = ? AND scope = '/' AND name < ?"
+    query = f"SELECT name {rows} ORDER BY name LIMIT 1 OFFSET {_SIGN_OUTS_DROPPED_MAX}"
+    now = f"{context.time_ms:020}"
+    (end,) = context.connection.execute(query, (SIGN_OUT, now)).fetchone() or (now,)
+    check_span(context.connection, "policies", (SIGN_OUT, "/", ""), (SIGN_OUT, "/", end))
+    _write(context, f"DELETE {rows}", SIGN_OUT, end)
 
 
 def _remove_policy(context: Context, command: access_pb2.SetPolicy, path: str) -> Applied:

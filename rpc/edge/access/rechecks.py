@@ -15,7 +15,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.storage.errors import Unavailable
 
 _T = TypeVar("_T")
-_HARMLESS = ("webhook ", "token add", "key add", "key renew")
+_HARMLESS = ("webhook ", "token add", "key add", "key renew", "sign-out ")
 _GRANTS = ("grant", "revoke", "revoke below", "user add")
 
 

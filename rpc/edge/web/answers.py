@@ -37,18 +37,17 @@ _ROBOTS = "User-agent: *\nAllow: /*.git/$\nDisallow: /*.git/\nDisallow: /*?\nDis
 
 
 def add_headers(response: web.StreamResponse, *, is_private: bool, is_file: bool) -> None:
-    """Sets security and cache headers. A handler decides how long to cache, but not who may."""
+    """Sets security and cache headers. A handler decides how long to cache a public answer."""
     headers = response.headers
     headers["Content-Security-Policy"] = _FILE_POLICY if is_file else _PAGE_POLICY
     headers["X-Content-Type-Options"] = "nosniff"
     headers["Referrer-Policy"] = "same-origin"
     headers.add("Vary", "Cookie, Authorization")
-    keeping = headers.get("Cache-Control", "no-cache")
+    headers.setdefault("Cache-Control", "no-cache")
     if is_private:
-        kept = (part.strip() for part in keeping.split(","))
-        keeping = ", ".join(["private", *(p for p in kept if p not in ("public", "private"))])
+        # Even after a sign-out, the Back button shows whatever the browser has stored.
+        headers["Cache-Control"] = "private, no-store"
         headers["Cross-Origin-Resource-Policy"] = "same-origin"
-    headers["Cache-Control"] = keeping
 
 
 async def error_answer(page: Page, error: QuorepoError) -> web.Response:

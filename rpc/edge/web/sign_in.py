@@ -21,6 +21,7 @@ from quorepo.rpc.edge.web.page import Page
 from quorepo.storage.errors import (
     InvalidArgument,
     PermissionDenied,
+    QuorepoError,
     Rejected,
     Unauthenticated,
     Unavailable,
@@ -33,7 +34,7 @@ _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
 
 
 class SignIn:
-    """Signs a browser in by exchanging a token for a cookie, and out by removing the cookie."""
+    """Signs a browser in by exchanging a token for a cookie, and out by ending its session."""
 
     def __init__(
         self, cookies: Cookies, demo_link: DemoLink, logins: Logins, refused_logins: RefusedLogins
@@ -61,11 +62,21 @@ class SignIn:
         return await _form(page)
 
     async def sign_out(self, page: Page) -> web.Response:
-        """Removes the cookie from this browser."""
+        """Ends the session on all nodes. The browser loses its cookie even if that fails."""
         response = page.redirect(page.urls.home())
-        if page.request.method == "POST":
-            _refuse_other_sites(page)
-            await self._remove_cookies(page, response)
+        if page.request.method != "POST":
+            return response
+        _refuse_other_sites(page)
+
+        try:
+            await self._cookies.sign_out(page.request.cookies)
+        except QuorepoError as error:
+            problem = (
+                f"this browser is signed out, but a copy of its cookie may still work "
+                f"({error.message}); if somebody could have one, revoke your token"
+            )
+            response = await _form(page, 503, problem)
+        await self._remove_cookies(page, response)
         return response
 
     async def _remove_cookies(

@@ -173,7 +173,7 @@ def test_programs_are_challenged_and_private_files_are_marked(api, outsider, pat
         refused = outsider.get(target, headers)
         assert (refused.status, refused.headers["WWW-Authenticate"][:5]) == (401, "Basic")
     headers = outsider.get(target, CURL | BEARER).headers
-    assert headers["Cache-Control"] == "private, max-age=60"
+    assert headers["Cache-Control"] == "private, no-store"
     assert headers["Content-Security-Policy"].endswith("; sandbox")
     assert headers["X-Content-Type-Options"] == "nosniff"
 

@@ -86,6 +86,13 @@ OPENPGP_KEY: Final = "openpgp key"
 # Deletion: with its user, also in a restore.
 VALID_SINCE: Final = "valid since"
 
+# A session of the web pages that was signed out. `SetPolicy` writes it.
+# Key: `/`, END/DIGEST: the cookie's expiry in 20 digits of milliseconds, and its SHA-256.
+# Record: the byte 1.
+# Deletion: from level 17, by a later sign-out once the cookie has expired.
+# Restore: later sign-outs are added.
+SIGN_OUT: Final = "sign-out"
+
 # Marks a user's `admin` on a repository as its creator's grant (lookups/creators.py).
 # Key: repository id, "". Record: the user's name.
 # Deletion: by the next `SetGrant` for that user on the repository.

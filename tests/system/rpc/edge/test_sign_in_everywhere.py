@@ -18,6 +18,14 @@ def test_the_link_of_the_demo_signs_in_on_every_node(reused_cluster):
     for node in demo.nodes.values():
         browser.address = node.http.removeprefix("http://")
         assert "Sign out" in browser.get("/").text
+
+    leaving, copy = Browser(link[1]).sign_in(demo.token), Browser(link[1])
+    copy.cookies.update(leaving.cookies)
+    leaving.post("/-/sign-out")
+    for node in demo.nodes.values():
+        copy.address = node.http.removeprefix("http://")
+        assert "Sign out" not in copy.get("/").text
+
     demo.kill("n1")
     demo.kill("n2")
     eventually(lambda: "out of date" in browser.get("/").text, what="n3 misses the majority")

@@ -107,6 +107,7 @@ DIRECTORY = [
     ChangeAccess(revoke_issued={"issuer": "ci", "sub": "job"}),
     ChangeAccess(set_signing_key={"key": b"secret"}),
     ChangeAccess(set_grant={"subject": "ann", "scope": "app", "role": "admin", "of_creator": True}),
+    policy("sign-out", "/", "session", b"\1"),
 ]
 DIRECTORY_LOOKUPS = [
     (access.usable_credentials, "token", TOKEN),
@@ -126,6 +127,7 @@ DIRECTORY_LOOKUPS = [
     (by_key.path_in, "team/app"),
     (by_key.result_in, request_id(1_000_006), None),
     (callers.ended_grants, ("bob",), "gone"),
+    (callers.sign_outs, "session"),
     (creators.suspended_grants, ("app", "team/")),
     (members.checked_level,),
     (members.desired_members,),

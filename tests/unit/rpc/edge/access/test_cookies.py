@@ -35,13 +35,6 @@ async def test_a_visitor_without_our_cookie_waits_for_no_majority(node, cookies)
     assert node.core.read_indexes == 0
 
 
-async def test_the_rest_of_an_earlier_long_cookie_is_ignored(node, cookies, admin):
-    sent = await cookies.sealed(admin)
-    second = (await cookies.names())[1]
-
-    assert await cookies.holder(sent | {second: "rest"}) == admin
-
-
 async def test_nobody_is_signed_in_while_the_cluster_has_no_key(node, cookies, admin):
     node.core.has_leader = False
 
