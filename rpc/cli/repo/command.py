@@ -412,9 +412,16 @@ def _document(repository: Repository) -> dict[str, Any]:
 @command.command("rename")
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
+@click.option(
+    "--keep-expiry",
+    is_flag=True,
+    help="Allow a move into another folder although the repository has an expiry.",
+)
 @request_id_option
 @common_options
-def rename(path: str, new_path: str, request_id: str | None, settings: Settings) -> None:
+def rename(
+    path: str, new_path: str, keep_expiry: bool, request_id: str | None, settings: Settings
+) -> None:
     """Moves a repository to another path; it keeps its id and history.
 
     The old path is freed immediately: clients that use it find nothing there.
@@ -424,7 +431,9 @@ def rename(path: str, new_path: str, request_id: str | None, settings: Settings)
       quorepo repo rename team/app team/application
     """
     with api_client(settings) as client:
-        renamed = client.repositories.rename(path, new_path, request_id=request_id)
+        renamed = client.repositories.rename(
+            path, new_path, keep_expiry=keep_expiry, request_id=request_id
+        )
     document = {"repository_id": renamed.repository_id, "path": renamed.path}
     emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
     warn(*renamed.warnings)
