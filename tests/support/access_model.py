@@ -168,6 +168,7 @@ class World:
         may = model.has(user, ADMIN, path) and model.may_create(user, other)
         may = may and (user == ROOT or self._public(other, own) <= self._public(path, own))
         if self.works(may, user, access.rename, self.api, path, other):
+            own.update(model.exclusions(path, own, other))
             model.own[other] = self.left[path] = model.own.pop(path)
             former = [old for old, now in self.moved.items() if now == path]
             self.moved |= dict.fromkeys([path, *former], other)

@@ -48,7 +48,7 @@ class Transfer:
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
-        """Writes the kept grants for the id that has reserved the path. Raises Unavailable."""
+        """Writes the kept grants for the id that is about to get the path. Raises Unavailable."""
         if self.kept:
             await self.restrictions.write(self, repository_id, origin)
 
@@ -75,6 +75,12 @@ class Restrictions:
         """Plans a rename, which the repository's own grants follow. Raises PermissionDenied."""
         transfer = self._compare(source, source._replace(path=path))
         self._check_public(identity, transfer.gains, f"move {source.path!r} to {path!r}")
+        if (
+            transfer.gains
+        ):  # as for a copy, because a creator's grant may hide what a `none` overrode
+            for gain in self._compare(source, Resource(path)).gains:
+                if gain.lifts_exclusion and gain.old_scope != source.repository_id:
+                    transfer.kept[gain.subject] = "none"
         return transfer
 
     async def of_undeletion(self, source: Resource, path: str) -> Transfer:
@@ -142,7 +148,7 @@ class Restrictions:
         except OutcomeUnknown as error:
             raise Unavailable(
                 f"could not restrict {transfer.target.path!r} ({error.message}), so it was not "
-                "created",
+                "created or moved",
                 next_step="try again",
             ) from error
 

@@ -271,3 +271,21 @@ def test_commands_name_the_bindings_that_pass_to_another_repository(api, client,
     client.repositories.create(unfinished := f"{team}/.restoring-{'0' * 12}-{'0' * 12}")
     assert named("rename", unfinished, f"{team}/restored") == ["folder"]
     assert named("create", app, token=mint(api, f"{team}/", write=True)) == []
+
+
+def test_a_move_keeps_the_none_of_its_old_folder(api, client, run, team):
+    reader, creator = add_user(api, "read", f"{team}/"), add_user(api, "write", f"{team}/")
+    invited = add_user(api, "read", f"{team}/open/")
+    secret, moved = f"{team}/secret/app", f"{team}/open/app"
+    create(api, secret, creator.token)
+    create(api, f"{team}/taken")
+    for user in (reader, creator, invited):
+        grant(api, user.user, "none", f"{team}/secret/")
+
+    with pytest.raises(errors.AlreadyExists):
+        client.repositories.rename(secret, f"{team}/taken")
+    assert not list(client.access.list(secret))
+
+    assert f"`quorepo access revoke {reader.user} {moved}`" in run("repo", "rename", secret, moved)
+    reading = [can_fetch(api, moved, user.token) for user in (reader, creator, invited)]
+    assert reading == [False, False, True]

@@ -10,7 +10,7 @@ from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
-from quorepo.rpc.edge.access.restrictions import Restrictions
+from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
@@ -31,13 +31,14 @@ from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origins, Step
+from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
+    AlreadyExists,
     InvalidArgument,
     LimitExceeded,
     NotFound,
@@ -208,6 +209,8 @@ class UpdateCalls:
                 expiry_warnings = await self._check_expiry(view, new_path)
         transfer = await self._repository_rules.check_rename(origin, view, new_path)
         integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
+        if transfer and transfer.kept:
+            await self._keep_exclusions(transfer, origin)
 
         try:
             result = await self._repositories.reservations.rename(
@@ -233,6 +236,14 @@ class UpdateCalls:
             )
             answer.warnings.extend(self._path_warnings.after(transfer.target, path, integrations))
         return answer
+
+    async def _keep_exclusions(self, transfer: Transfer, origin: Origin) -> None:
+        """Writes a move's `none` grants ahead of it. They change no role at the old path, but would
+        outlast the folder's, so a move that is certain to fail writes none."""
+        target = transfer.target
+        if await self._reads.find(target.path, consistency="local"):
+            raise AlreadyExists(f"repository {target.path!r} already exists", unchanged=True)
+        await transfer.restrict(target.repository_id, origin)
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
         renamed = result.repository_id  # on a retry, the old path may hold another by now
