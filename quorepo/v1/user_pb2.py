@@ -27,7 +27,7 @@ from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/user.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\x9f\x02\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1e\n\x04role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12&\n\x06tokens\x18\x06 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12$\n\x04keys\x18\x07 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12-\n\x0cintegrations\x18\x08 \x03(\x0b\x32\x17.quorepo.v1.Integration\x12\x19\n\x11integration_count\x18\t \x01(\r\"S\n\x0bIntegration\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\xc5\x01\n\nCredential\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0clast_use_day\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\x12\x0f\n\x07problem\x18\x07 \x01(\t\"Y\n\x0cTokenOptions\x12\r\n\x05label\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\x01\x12\x15\n\rnever_expires\x18\x03 \x01(\x08\x12\x14\n\x06sha256\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\"\x93\x01\n\rNewCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06\x63hange\x18\x05 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"{\n\x0e\x41\x64\x64UserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\'\n\x05token\x18\x04 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"\x1e\n\x0eGetUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"i\n\x10ListUsersRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x1f\n\x11\x65xpiring_within_s\x18\x04 \x01(\x01\x42\x04\xe8\x84\x1c\x0e\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"F\n\x12\x44isableUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06\x65nable\x18\x03 \x01(\x08\"5\n\x11RemoveUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"_\n\x12\x43reateTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\'\n\x05token\x18\x03 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"T\n\rAddKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"B\n\x12RevokeTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"@\n\x10RemoveKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"X\n\x15SetGroupMemberRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06remove\x18\x04 \x01(\x08\":\n\x11ListGroupsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\x90\x01\n\x12ListGroupsResponse\x12\x34\n\x06groups\x18\x01 \x03(\x0b\x32$.quorepo.v1.ListGroupsResponse.Group\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x1a+\n\x05Group\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cmember_count\x18\x02 \x01(\r2\xa5\x07\n\x0bUserService\x12M\n\x07\x41\x64\x64User\x12\x1a.quorepo.v1.AddUserRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12\x44\n\x07GetUser\x12\x1a.quorepo.v1.GetUserRequest\x1a\x10.quorepo.v1.User\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12U\n\tListUsers\x12\x1c.quorepo.v1.ListUsersRequest\x1a\x1d.quorepo.v1.ListUsersResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12T\n\x0b\x44isableUser\x12\x1e.quorepo.v1.DisableUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveUser\x12\x1d.quorepo.v1.RemoveUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\x0b\x43reateToken\x12\x1e.quorepo.v1.CreateTokenRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12T\n\x0bRevokeToken\x12\x1e.quorepo.v1.RevokeTokenRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12K\n\x06\x41\x64\x64Key\x12\x19.quorepo.v1.AddKeyRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12P\n\tRemoveKey\x12\x1c.quorepo.v1.RemoveKeyRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12Z\n\x0eSetGroupMember\x12!.quorepo.v1.SetGroupMemberRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\nListGroups\x12\x1d.quorepo.v1.ListGroupsRequest\x1a\x1e.quorepo.v1.ListGroupsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/user.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\x9f\x02\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1e\n\x04role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12&\n\x06tokens\x18\x06 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12$\n\x04keys\x18\x07 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12-\n\x0cintegrations\x18\x08 \x03(\x0b\x32\x17.quorepo.v1.Integration\x12\x19\n\x11integration_count\x18\t \x01(\r\"S\n\x0bIntegration\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\xc5\x01\n\nCredential\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0clast_use_day\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\x12\x0f\n\x07problem\x18\x07 \x01(\t\"Y\n\x0cTokenOptions\x12\r\n\x05label\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\x01\x12\x15\n\rnever_expires\x18\x03 \x01(\x08\x12\x14\n\x06sha256\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\"\x93\x01\n\rNewCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06\x63hange\x18\x05 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"\x92\x01\n\x0e\x41\x64\x64UserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\'\n\x05token\x18\x04 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\x12\x15\n\x07inherit\x18\x05 \x01(\x08\x42\x04\xe8\x84\x1c\x11\"\x1e\n\x0eGetUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"i\n\x10ListUsersRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x1f\n\x11\x65xpiring_within_s\x18\x04 \x01(\x01\x42\x04\xe8\x84\x1c\x0e\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"F\n\x12\x44isableUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06\x65nable\x18\x03 \x01(\x08\"5\n\x11RemoveUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"_\n\x12\x43reateTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\'\n\x05token\x18\x03 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"T\n\rAddKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"B\n\x12RevokeTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"@\n\x10RemoveKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"X\n\x15SetGroupMemberRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06remove\x18\x04 \x01(\x08\":\n\x11ListGroupsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\x90\x01\n\x12ListGroupsResponse\x12\x34\n\x06groups\x18\x01 \x03(\x0b\x32$.quorepo.v1.ListGroupsResponse.Group\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x1a+\n\x05Group\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cmember_count\x18\x02 \x01(\r2\xa5\x07\n\x0bUserService\x12M\n\x07\x41\x64\x64User\x12\x1a.quorepo.v1.AddUserRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12\x44\n\x07GetUser\x12\x1a.quorepo.v1.GetUserRequest\x1a\x10.quorepo.v1.User\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12U\n\tListUsers\x12\x1c.quorepo.v1.ListUsersRequest\x1a\x1d.quorepo.v1.ListUsersResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12T\n\x0b\x44isableUser\x12\x1e.quorepo.v1.DisableUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveUser\x12\x1d.quorepo.v1.RemoveUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\x0b\x43reateToken\x12\x1e.quorepo.v1.CreateTokenRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12T\n\x0bRevokeToken\x12\x1e.quorepo.v1.RevokeTokenRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12K\n\x06\x41\x64\x64Key\x12\x19.quorepo.v1.AddKeyRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12P\n\tRemoveKey\x12\x1c.quorepo.v1.RemoveKeyRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12Z\n\x0eSetGroupMember\x12!.quorepo.v1.SetGroupMemberRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\nListGroups\x12\x1d.quorepo.v1.ListGroupsRequest\x1a\x1e.quorepo.v1.ListGroupsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
   _globals['_TOKENOPTIONS'].fields_by_name['sha256']._loaded_options = None
   _globals['_TOKENOPTIONS'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_ADDUSERREQUEST'].fields_by_name['inherit']._loaded_options = None
+  _globals['_ADDUSERREQUEST'].fields_by_name['inherit']._serialized_options = b'\350\204\034\021'
   _globals['_LISTUSERSREQUEST'].fields_by_name['expiring_within_s']._loaded_options = None
   _globals['_LISTUSERSREQUEST'].fields_by_name['expiring_within_s']._serialized_options = b'\350\204\034\016'
   _globals['_USERSERVICE'].methods_by_name['AddUser']._loaded_options = None
@@ -71,34 +73,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKENOPTIONS']._serialized_end=785
   _globals['_NEWCREDENTIAL']._serialized_start=788
   _globals['_NEWCREDENTIAL']._serialized_end=935
-  _globals['_ADDUSERREQUEST']._serialized_start=937
-  _globals['_ADDUSERREQUEST']._serialized_end=1060
-  _globals['_GETUSERREQUEST']._serialized_start=1062
-  _globals['_GETUSERREQUEST']._serialized_end=1092
-  _globals['_LISTUSERSREQUEST']._serialized_start=1094
-  _globals['_LISTUSERSREQUEST']._serialized_end=1199
-  _globals['_LISTUSERSRESPONSE']._serialized_start=1201
-  _globals['_LISTUSERSRESPONSE']._serialized_end=1278
-  _globals['_DISABLEUSERREQUEST']._serialized_start=1280
-  _globals['_DISABLEUSERREQUEST']._serialized_end=1350
-  _globals['_REMOVEUSERREQUEST']._serialized_start=1352
-  _globals['_REMOVEUSERREQUEST']._serialized_end=1405
-  _globals['_CREATETOKENREQUEST']._serialized_start=1407
-  _globals['_CREATETOKENREQUEST']._serialized_end=1502
-  _globals['_ADDKEYREQUEST']._serialized_start=1504
-  _globals['_ADDKEYREQUEST']._serialized_end=1588
-  _globals['_REVOKETOKENREQUEST']._serialized_start=1590
-  _globals['_REVOKETOKENREQUEST']._serialized_end=1656
-  _globals['_REMOVEKEYREQUEST']._serialized_start=1658
-  _globals['_REMOVEKEYREQUEST']._serialized_end=1722
-  _globals['_SETGROUPMEMBERREQUEST']._serialized_start=1724
-  _globals['_SETGROUPMEMBERREQUEST']._serialized_end=1812
-  _globals['_LISTGROUPSREQUEST']._serialized_start=1814
-  _globals['_LISTGROUPSREQUEST']._serialized_end=1872
-  _globals['_LISTGROUPSRESPONSE']._serialized_start=1875
-  _globals['_LISTGROUPSRESPONSE']._serialized_end=2019
-  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_start=1976
-  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_end=2019
-  _globals['_USERSERVICE']._serialized_start=2022
-  _globals['_USERSERVICE']._serialized_end=2955
+  _globals['_ADDUSERREQUEST']._serialized_start=938
+  _globals['_ADDUSERREQUEST']._serialized_end=1084
+  _globals['_GETUSERREQUEST']._serialized_start=1086
+  _globals['_GETUSERREQUEST']._serialized_end=1116
+  _globals['_LISTUSERSREQUEST']._serialized_start=1118
+  _globals['_LISTUSERSREQUEST']._serialized_end=1223
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1225
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1302
+  _globals['_DISABLEUSERREQUEST']._serialized_start=1304
+  _globals['_DISABLEUSERREQUEST']._serialized_end=1374
+  _globals['_REMOVEUSERREQUEST']._serialized_start=1376
+  _globals['_REMOVEUSERREQUEST']._serialized_end=1429
+  _globals['_CREATETOKENREQUEST']._serialized_start=1431
+  _globals['_CREATETOKENREQUEST']._serialized_end=1526
+  _globals['_ADDKEYREQUEST']._serialized_start=1528
+  _globals['_ADDKEYREQUEST']._serialized_end=1612
+  _globals['_REVOKETOKENREQUEST']._serialized_start=1614
+  _globals['_REVOKETOKENREQUEST']._serialized_end=1680
+  _globals['_REMOVEKEYREQUEST']._serialized_start=1682
+  _globals['_REMOVEKEYREQUEST']._serialized_end=1746
+  _globals['_SETGROUPMEMBERREQUEST']._serialized_start=1748
+  _globals['_SETGROUPMEMBERREQUEST']._serialized_end=1836
+  _globals['_LISTGROUPSREQUEST']._serialized_start=1838
+  _globals['_LISTGROUPSREQUEST']._serialized_end=1896
+  _globals['_LISTGROUPSRESPONSE']._serialized_start=1899
+  _globals['_LISTGROUPSRESPONSE']._serialized_end=2043
+  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_start=2000
+  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_end=2043
+  _globals['_USERSERVICE']._serialized_start=2046
+  _globals['_USERSERVICE']._serialized_end=2979
 # @@protoc_insertion_point(module_scope)

@@ -88,6 +88,11 @@ def command() -> None:
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write the token to this new file, mode 0600, instead of printing it.",
 )
+@click.option(
+    "--inherit",
+    is_flag=True,
+    help="Take over the push rights and LFS locks of a removed user of this name.",
+)
 @exist_ok_option
 @request_id_option
 @common_options
@@ -97,6 +102,7 @@ def add(
     label: str,
     ttl_s: float | None,
     file: Path | None,
+    inherit: bool,
     exist_ok: bool,
     request_id: str | None,
     settings: Settings,
@@ -119,7 +125,13 @@ def add(
 
     def send(token: str | None = None) -> NewCredential:
         return client.users.add(
-            name, role=role, label=label, token=token, request_id=attempt, **lifetime(ttl_s)
+            name,
+            role=role,
+            label=label,
+            token=token,
+            inherit=inherit,
+            request_id=attempt,
+            **lifetime(ttl_s),
         )
 
     with api_client(settings) as client:

@@ -81,3 +81,14 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
     # The cut is checked last, because the caller may read without a transaction.
     is_whole = len(rows) < _ROWS_MAX and group_cut(directory)[0] <= index
     return applied, [AccessChange._make(row) for row in rows] if is_whole else None
+
+
+def possible_removals(directory: Connection, user: str) -> list[int]:
+    """Returns a log index if a user of this name was removed, or if the history was cut and so
+    cannot rule that out."""
+    query = (
+        "SELECT log_index FROM access_history"
+        " WHERE scope = '' AND action = 'user remove' AND subject = ? LIMIT 1"
+    )
+    (index,) = directory.execute(query, (user,)).fetchone() or group_cut(directory)[:1]
+    return [index] if index else []

@@ -42,12 +42,14 @@ class Users:
         ttl_s: float | None = None,
         never_expires: bool = False,
         token: str | None = None,
+        inherit: bool = False,
         request_id: str | None = None,
     ) -> NewCredential:
         """Adds a user with a first token (see `create_token`). `role` is a grant on `/`.
 
         Args:
             token: for a caller that stores the token first: `quorepo_` and 48 random hex digits.
+            inherit: needed if rules or LFS locks still name a removed user of this name.
 
         Raises:
             AlreadyExists
@@ -60,6 +62,7 @@ class Users:
             user=user,
             role=access_pb2.ROLE_UNSPECIFIED if role is None else role_value(role),
             token=_token_options(label, ttl_s, never_expires),
+            inherit=inherit,
         )
         return self._with_new_token(request, token)
 

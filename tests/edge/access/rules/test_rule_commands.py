@@ -6,9 +6,13 @@ import shlex
 import pytest
 from support.cli import runner
 from support.edge import TOKEN
+from support.grpc_api import serving_api
 from support.issuers import Platform
+from support.levels import starting_at
 
+import quorepo
 from quorepo import errors
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.rpc.edge.access import rule_reach
 from quorepo.rpc.edge.access.ref_patterns import checked_pattern, compile_patterns, meant_by
 
@@ -180,3 +184,31 @@ def test_a_new_user_or_group_is_told_what_its_name_inherits(api, admin, team, us
     told = run("user", "group", "add", group, name, user.user).stderr
     assert told.count(rule) == told.count(f"inherits grants: admin on '{team}'") == 1
     assert "inherits" not in run("user", "group", "add", group, f"{name}2").stderr
+
+
+def test_a_removed_users_namesake_gets_the_push_rights_only_on_request(api, admin, team, tmp_path):
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    pusher, other = f"pusher-{team[:-1]}", f"other-{team[:-1]}"
+    admin.rules.set(team, "main", pushers=[pusher])
+    for name in (pusher, other):
+        admin.users.add(name)
+        admin.users.remove(name)
+
+    admin.users.add(other)
+    with pytest.raises(errors.ApiError, match=f"'main' on '{team}'.*--inherit"):
+        admin.users.add(pusher)
+    assert "inherits" in run("user", "add", pusher, "--inherit").stderr
+    with pytest.raises(errors.AlreadyExists):
+        admin.users.add(pusher)
+
+
+def test_before_the_upgrade_is_finished_a_namesake_only_gets_a_warning(tmp_path):
+    with (
+        starting_at(BASE_LEVEL),
+        serving_api(tmp_path / "data") as api,
+        quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as admin,
+    ):
+        admin.users.add("ann")
+        admin.rules.set("team/", "main", pushers=["ann"])
+        admin.users.remove("ann")
+        assert "inherits" in admin.users.add("ann").change.warnings[0]
