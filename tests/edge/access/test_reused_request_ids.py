@@ -85,6 +85,15 @@ def test_a_second_user_is_not_reported_as_disabled(client, once):
     client.users.disable(alice, **once)
 
 
+@pytest.mark.usefixtures("first_node")
+def test_a_new_user_is_not_reported_as_added_under_the_id_of_another_change(client, once):
+    alice = unique("alice")
+    client.users.add(alice)
+    client.users.disable(alice, **once)
+    with pytest.raises(errors.ApiError, match=REUSED):  # not AppliedBefore
+        client.users.add(unique("bob"), **once)
+
+
 def test_a_commit_with_another_path_or_content_is_refused(api, client, app, once):
     first = put(client, app, "one", b"text", **once)
     for name, content in [("two", b"text"), ("one", b"next")]:
