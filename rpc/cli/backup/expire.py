@@ -18,7 +18,7 @@ from quorepo.rpc.cli.common.unit_options import Duration, Retention, duration_te
 @click.option(
     "--keep",
     "keep_s",
-    type=Retention(needs_unit=True),
+    type=Retention(),
     required=True,
     help="How far back restores must be possible, such as 30d or 6mo.",
 )
@@ -48,6 +48,9 @@ def command(
     are damaged. The store's credentials must allow deleting. Without --from and --config the
     command asks the cluster where the archive is.
 
+    --keep counts back from now, but from at most two hours after the archive's end. So neither a
+    clock that is ahead nor a backup that has stopped shortens what you can restore.
+
     \b
     Examples:
       quorepo backup expire --keep 30d --dry-run
@@ -57,12 +60,12 @@ def command(
         WAIT_MS,
         expire,
         plan_expiry,
+        silence_ms,
     )
     from quorepo.cluster.backup.archive.replay import time_text
 
     wait = duration_text(wait_s)
     now_ms, wait_ms = time.time_ns() // 1_000_000, int(wait_s * 1000)
-    keep_ms = min(int(keep_s * 1000), now_ms)
     if wait_ms < WAIT_MS:
         note(
             f"warning: --wait is {wait}; below a day, a running upload or restore can lose objects"
@@ -70,6 +73,7 @@ def command(
     with source.opened() as archive, source.scratch() as scratch:
         if not dry_run:
             archive.bucket.check_writer()
+        keep_ms = min(int(keep_s * 1000) + silence_ms(archive, now_ms), now_ms)
         plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
         document = {
             "dry_run": dry_run,

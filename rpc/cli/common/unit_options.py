@@ -48,21 +48,18 @@ class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in olde
 class Retention(Duration):
     """An option for how long data is kept before deletion. Its unit must be unambiguous."""
 
-    def __init__(self, *, needs_unit: bool, min_s: float = 0.001, or_never: bool = False) -> None:
-        """With `needs_unit` a bare number below a day is refused, otherwise it gets a warning."""
+    def __init__(self, *, min_s: float = 0.001, or_never: bool = False) -> None:
+        """A bare number below a day is refused, except 0."""
         super().__init__(min_s=min_s, or_never=or_never)
-        self._needs_unit = needs_unit
 
     def _seconds(self, text: str) -> float:
         refuse_unclear_minutes(text)
         length_s = parse_seconds(text)
         if is_bare_number(text) and 0 < length_s < DAY_S:
-            if self._needs_unit:
-                raise ValueError(
-                    f"{text!r} has no unit, and a wrong guess deletes data; write it as in "
-                    "30d (days), 6mo (months), 6min (minutes) or 30s (seconds)"
-                )
-            click.echo(f"warning: {text} means {text} seconds; days are written {text}d", err=True)
+            raise ValueError(
+                f"{text!r} has no unit, and a wrong guess deletes data; write it as in "
+                "30d (days), 6mo (months), 6min (minutes) or 30s (seconds)"
+            )
         return length_s
 
 

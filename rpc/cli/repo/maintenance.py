@@ -81,9 +81,9 @@ def optimize(path: str, incremental: bool, request_id: str | None, settings: Set
 @click.option(
     "--grace",
     "grace_s",
-    type=Retention(needs_unit=False, min_s=0),
-    help="Keep objects that arrived or were reachable within this time, such as 14d. A bare number "
-    "is seconds.  [default: storage.prune_grace_s]",
+    type=Retention(min_s=0),
+    help="Keep objects that arrived or were reachable within this time, such as 14d.  "
+    "[default: storage.prune_grace_s]",
 )
 @click.option(
     "--unnamed-lfs-files",

@@ -56,6 +56,7 @@ from quorepo.cluster.state.database import connect_writer
 from quorepo.storage.disk.lfs_files import described
 
 WAIT_MS = 86_400_000  # the default time between marking an object and deleting it
+_RECEIPT_AGE_MS_MAX = 2 * 3_600_000  # an idle cluster writes a receipt every hour
 
 
 @dataclasses.dataclass(slots=True)
@@ -88,6 +89,16 @@ class ExpiryPlan:
     def size_bytes(self, names: list[str]) -> int:
         """Returns the stored size of these segments and copies."""
         return sum(one.size_bytes for name in names for one in self.objects.get(name, ()))
+
+
+def silence_ms(archive: Archive, now_ms: int) -> int:
+    """Returns how long the archive's next receipt has been overdue at `now_ms`.
+
+    That time must not count toward the retention period. Either the caller's clock is ahead, or
+    the cluster or its backup is down, and the archive is all that is left.
+    """
+    made_ms = (stamp.made_ms for log in all_logs(archive) for stamp in log.receipts())
+    return max(0, now_ms - _RECEIPT_AGE_MS_MAX - max(made_ms, default=now_ms))
 
 
 def plan_expiry(

@@ -170,7 +170,7 @@ def test_no_option_has_a_parser_of_its_own():
     [
         *(f"backup expire --keep {keep}" for keep in ("30", "6m", "6ms", "1y6m")),
         "cluster cut-history --before 6m",
-        "repo prune app --grace 6m",
+        *(f"repo prune app --grace {grace}" for grace in ("14", "6m")),
     ],
 )
 def test_a_unit_is_never_guessed_where_that_deletes_data(line):
@@ -179,10 +179,9 @@ def test_a_unit_is_never_guessed_where_that_deletes_data(line):
     assert re.search("30d.*6mo.*6min", result.output)
 
 
-def test_a_clear_unit_is_taken_where_data_is_deleted(capsys):
+def test_a_clear_unit_is_taken_where_data_is_deleted():
     types = {line: option.type for line, option in options()}
     kept = {"6min": 360, "30s": 30, "1h30m": 5400, "86400": 86_400, "1440m": 86_400}
     assert {text: types["backup expire --keep"](text) for text in kept} == kept
-    assert [types["repo prune --grace"](text) for text in ("0", "14")] == [0, 14]
-    assert capsys.readouterr().err == "warning: 14 means 14 seconds; days are written 14d\n"
+    assert [types["repo prune --grace"](text) for text in ("0", "14s")] == [0, 14]
     assert types["certificate issue --days"]("90") == types["certificate issue --days"]("90d")
