@@ -195,7 +195,8 @@ def far(folder, _, pushes=2000, answer_s=0.05):
     with pytest.MonkeyPatch.context() as patch, fake_s3(root, patch) as store:
         patch.setenv("HOME", str(folder))  # see `old`
         store.on_request = lambda _method, _path: threading.Event().wait(answer_s)
-        for line in (f"restore --config {config} --yes", "backup purge bench/7 --yes"):
+        purge = "backup purge bench/7 --archive-only --yes"
+        for line in (f"restore --config {config} --yes", purge):
             command = [sys.executable, "-m", "quorepo", *line.split(), "--from", store.url]
             seconds = timed(subprocess.run, command, check=True, capture_output=True)
             print(f"{line.partition(' --')[0]}: {seconds:.1f} s")

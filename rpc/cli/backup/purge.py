@@ -12,7 +12,7 @@ from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options, under_way
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.tier_copies import print_tier_copies
@@ -27,24 +27,34 @@ _REMAINS = (
 
 @click.command("purge")
 @click.argument("name", metavar="PATH|ID")
+@click.option(
+    "--archive-only",
+    is_flag=True,
+    help="Continue if the archive's cluster cannot be reached, as when it is gone.",
+)
 @click.option("--dry-run", is_flag=True, help="Only show what would happen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @backup_options
 def command(
-    source: ArchiveOptions, settings: Settings, name: str, dry_run: bool, yes: bool
+    source: ArchiveOptions,
+    settings: Settings,
+    name: str,
+    archive_only: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Permanently removes a deleted repository from the archive's entire history.
 
     It can never be restored. Packs shared with forks or other repositories are kept, and the
-    command lists those repositories. If the archive's cluster is reachable, the repository is
-    purged there too; with --from or --config the command also works without a cluster. The store's
-    credentials must allow deleting and overwriting. The command waits 15 seconds to detect a second
-    cluster with the same id. If it is interrupted, run it again.
+    command lists those repositories. The repository is purged in the archive's cluster too. Without
+    that cluster, pass --archive-only, and --from or --config. The store's credentials must allow
+    deleting and overwriting. The command waits 15 seconds to detect a second cluster with the same
+    id. If it is interrupted, run it again.
 
     \b
     Examples:
       quorepo backup purge team/leaked --dry-run
-      quorepo backup purge team/leaked --from file:///mnt/backup
+      quorepo backup purge team/leaked --from file:///mnt/backup --archive-only
     """
     from quorepo.cluster.backup.archive.maintenance.archive_purge import (
         PurgePlan,
@@ -63,7 +73,7 @@ def command(
         name = normalize_path(name)
         if not dry_run:
             archive.bucket.check_writer()
-        has_cluster = _catch_up(settings, archive.bucket.url)
+        has_cluster = _catch_up(settings, archive.bucket.url, may_be_absent=archive_only or dry_run)
         known = known_repositories(archive, scratch)
         repository_id = known.deleted(name)
 
@@ -105,10 +115,11 @@ def command(
         )
 
 
-def _catch_up(settings: Settings, url: StoreUrl) -> bool:
+def _catch_up(settings: Settings, url: StoreUrl, *, may_be_absent: bool) -> bool:
     """Asks the cluster that writes this archive to back up now, and returns whether it did.
 
-    If so, the archive has its deletions and forks.
+    If so, the archive has its deletions and forks. If not, the cluster may keep the repository, or
+    have undeleted it, so this raises Failure unless the cluster `may_be_absent`.
     """
     try:
         with api_client(settings) as client:
@@ -121,6 +132,14 @@ def _catch_up(settings: Settings, url: StoreUrl) -> bool:
                 client.backup.now(timeout_s=_WAIT_S)
             return True
         why = "it has another backup.url, or the token is not an admin's"
+
+    if not may_be_absent:
+        raise Failure(
+            f"cannot purge in the archive's cluster ({why})",
+            unchanged=True,
+            next_step="name that cluster and an admin's token; if it is gone, pass --archive-only",
+            exit_code=EXIT_REFUSED,
+        )
     note(f"warning: the cluster is left out ({why}); if it runs, use quorepo repo purge there")
     return False
 

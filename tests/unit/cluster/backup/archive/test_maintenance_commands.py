@@ -3,14 +3,17 @@
 import json
 import re
 import string
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from support.backup.archived_cluster import id_of
+from support.backup.archived_cluster import DAY_MS, id_of
 from support.backup.archives import flip_byte
 from support.cli import runner
 
 from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.rpc.cli.backup import expire as expire_command
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE
 from quorepo.storage import failpoints
 
@@ -46,7 +49,9 @@ def test_verify_names_damage_and_records_its_verdicts(site, backup):
     assert [path.name[-6:] for path in site.files("verifications/*")] == ["passed", "failed"]
 
 
-@pytest.mark.parametrize("command", [("expire", "--keep", "1d"), ("purge", "gone")])
+@pytest.mark.parametrize(
+    "command", [("expire", "--keep", "1d"), ("purge", "gone", "--archive-only")]
+)
 def test_nothing_changes_without_a_yes(site, backup, command):
     site.work()
     before = site.files()
@@ -65,13 +70,32 @@ def test_an_expiry_that_breaks_off_does_not_say_that_nothing_changed(site, backu
 
 def test_purge_works_without_a_cluster_and_after_a_break(site, backup):
     site.work()
+    purge = ("purge", "--archive-only", "--yes")
     with failpoints.enabled("archive.create.after", "error"):
-        assert id_of("gone") in backup("purge", "gone", "--yes", code=EXIT_UNKNOWN)
-    assert "the cluster is left out" in backup("purge", id_of("gone"), "--yes")
+        assert id_of("gone") in backup(*purge, "gone", code=EXIT_UNKNOWN)
+    assert "the cluster is left out" in backup(*purge, id_of("gone"))
     assert not site.holds(b"old and small")
 
 
-@pytest.mark.parametrize("command", ["list", "verify", "expire --keep 9999y", "purge app"])
+def test_a_purge_that_cannot_reach_the_cluster_is_refused(site, backup):
+    site.work()
+    before = site.files()
+    assert "--archive-only" in backup("purge", "gone", "--yes", code=EXIT_REFUSED)
+    assert site.files() == before
+
+
+def test_a_clock_that_is_ahead_expires_nothing_early(site, backup, monkeypatch):
+    site.work()
+    expire = ("expire", "--keep", "50d", "--dry-run", "-o", "json")
+    right = backup(*expire)
+    next_year_ns = time.time_ns() + 365 * DAY_MS * 1_000_000
+    monkeypatch.setattr(expire_command, "time", SimpleNamespace(time_ns=lambda: next_year_ns))
+    assert backup(*expire)["marked"] == right["marked"]
+
+
+@pytest.mark.parametrize(
+    "command", ["list", "verify", "expire --keep 9999y", "purge app --archive-only"]
+)
 def test_an_empty_folder_is_no_archive(root, backup, command):
     root.mkdir()
     assert "holds no archive" in backup(*command.split(), code=1)
