@@ -22,6 +22,13 @@ def moves_of(directory: Directory, resource: Resource) -> list[PastChange]:
     return [change for change in changes if change.action in _MOVES]
 
 
+def is_undeleted_since(directory: Directory, repository_id: str, time_ms: int) -> bool:
+    """Returns whether a repository has a path, although it was deleted at or after this time."""
+    moves = moves_of(directory, Resource("", repository_id))
+    was_deleted = any(move.action == "release" and move.time_ms >= time_ms for move in moves)
+    return was_deleted and bool(directory.rows(access.paths_of, repository_id))
+
+
 def granted_since_ms(directory: Directory, account: str, resource: Resource) -> int | None:
     """Returns the time since which grants have let a user read a repository without a break.
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
+from quorepo.rpc.edge.access.access_times import is_undeleted_since
 from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
 from quorepo.rpc.edge.access.credential_expiry import expires_soon, expiry_warning
 from quorepo.rpc.edge.access.grants import is_public
@@ -471,6 +472,12 @@ class Logins:
         if any(issued_ms > one.to_ms for one in self._directory.rewinds[claims.rewinds :]):
             raise Unauthenticated(
                 "the token was minted while the cluster's time was ahead",
+                next_step="mint a new one",
+            )
+        own_ids = claims.reach[-1].repository_ids if claims.reach else ()
+        if any(is_undeleted_since(self._directory, key, issued_ms) for key in own_ids):
+            raise Unauthenticated(
+                "the token's repository was deleted after the token was minted",
                 next_step="mint a new one",
             )
         made_with = Proof("token", bytes.fromhex(claims.maker_id))
