@@ -22,6 +22,7 @@ _ALL = ("refs/heads/*", "refs/tags/*")
 # Servers read `%2e`, `..;` and the like in their own ways, so only plain names go into a URL.
 _PLAIN_NAME = re.compile(r"\.*[\w~+-][\w.~+-]*", re.ASCII)
 _AZURE_SUFFIX = re.compile(r"(/_git/[^/]+)\.git$")
+ORPHAN_LEVEL = 17
 
 
 class FolderOptions(msgspec.Struct, frozen=True):
@@ -63,6 +64,9 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     inherits: bool = False  # a folder created it, and has its owner, credential and options
     continues: str = ""  # the `lineage` of the record before, if running work may continue
     is_sealed: bool = False  # it holds what a forge showed only to some; see `is_sealed` below
+    # Its folder refused stale reads when it created this mirror. That counts once the folder no
+    # longer follows it. Stored only if it is true, from `ORPHAN_LEVEL` on.
+    refuses_as_orphan: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __repr__(self) -> str:
         return f"MirrorRecord({self.url!r})"
@@ -95,6 +99,11 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     def matcher(self) -> re.Pattern[bytes]:
         """Matches the full names of its refs."""
         return compile_patterns(*self.patterns, with_tags=True)
+
+    @property
+    def refuses_stale(self) -> bool:
+        """Whether a read fails rather than get old refs."""
+        return self.folder.refuse_stale if self.folder else bool(self.refuses_as_orphan)
 
     def url_for(self, path: str) -> str:
         """The source of a repository below this folder; empty if the folder does not follow it."""

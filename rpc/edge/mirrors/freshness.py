@@ -38,6 +38,7 @@ from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
+from quorepo.storage.names import last_argument
 
 _POLL_S, _PROGRESS_S = 0.05, 2.0
 _MISSING_WAIT_S = 60.0  # at least: the last state is of no use to a reader of something new
@@ -112,7 +113,7 @@ class Freshness:
         mirror = self._with_skipped_refs(path)
         if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:
             return listing
-        if _refuses_stale(mirror):
+        if mirror.record.refuses_stale:
             return [skipped_refs.with_source_values(b"".join(listing), behind.source_values)]
         # A clone of an unborn HEAD would succeed, and check nothing out.
         if listing[0].startswith(b"unborn ", 4) and (head := behind.source_values.get(HEAD)):
@@ -127,7 +128,7 @@ class Freshness:
         self, mirror: Mirror, refs: Collection[bytes] | None, *, is_corrected: bool = False
     ) -> None:
         """Raises Unavailable if the reader names an absent ref, or must not get an old one."""
-        state, is_strict = mirror.state, _refuses_stale(mirror)
+        state, is_strict = mirror.state, mirror.record.refuses_stale
         named = skipped_refs.absent(state).intersection(refs or ())
         if is_strict and state.behind and not is_corrected:
             old = state.behind.source_values.keys()
@@ -184,11 +185,23 @@ class Freshness:
         return self.folders.mirror_at(path)
 
     async def _warn_if_orphaned(self, path: str, notify: Notify | None) -> None:
-        """Warns the reader of a mirror whose folder is gone. Raises Rejected if it has no copy."""
+        """Warns the reader of a mirror whose folder is gone. Raises Rejected if it has no copy,
+        or serves no old refs."""
         if warning := self.warning(path):
             await self._refuse_if_never_filled(path)
+            self._refuse_if_orphaned(path)
             if notify:
                 notify(warning)
+
+    def _refuse_if_orphaned(self, path: str) -> None:
+        """Raises Rejected if a mirror's folder is gone, and refused to serve old refs."""
+        mirror = self.folders.mirror_at(path) if self.directory.is_in_use else None
+        if mirror and mirror.record.folder is None and mirror.record.refuses_stale:
+            raise Rejected(
+                _behind(mirror, ORPHANED),
+                next_step="use that URL; an admin can add the folder again, or keep this state as "
+                f"an ordinary repository with: quorepo mirror remove {last_argument(path)}",
+            )
 
     def _checks_of(self, mirror: Mirror) -> _Checks:
         checks = self._checks.get(mirror.version)
@@ -213,6 +226,8 @@ class Freshness:
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
         """See `Sources`."""
+        if not _OBJECT_ID.match(revision):
+            self._refuse_if_orphaned(path)
         if not self._is_followed(path):
             return
         if cache := await self.cache(path):
@@ -307,10 +322,6 @@ class Freshness:
 
 def _problem(state: State) -> str:
     return state.last_error if state.is_failing else ""
-
-
-def _refuses_stale(mirror: Mirror) -> bool:
-    return mirror.record.folder is not None and mirror.record.folder.refuse_stale
 
 
 def _behind(mirror: Mirror, problem: str) -> str:

@@ -220,11 +220,21 @@ class Mirror:
 
 
 def inheriting_record(
-    url: str, request_id: str, accepted_loss: bytes = b"", *, is_sealed: bool = False
+    url: str,
+    request_id: str,
+    accepted_loss: bytes = b"",
+    *,
+    is_sealed: bool = False,
+    refuses_as_orphan: bool = False,
 ) -> MirrorRecord:
     """The stored record of a mirror that a folder creates. It shuts all refs to pushes."""
     record = MirrorRecord(url, "", ("refs/*",), True, 0, b"", 0, request_id, accepted_loss)
-    return msgspec.structs.replace(record, inherits=True, is_sealed=is_sealed)
+    return msgspec.structs.replace(
+        record,
+        inherits=True,
+        is_sealed=is_sealed,
+        refuses_as_orphan=refuses_as_orphan or msgspec.UNSET,
+    )
 
 
 def named_refs(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:

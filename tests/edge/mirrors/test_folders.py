@@ -268,6 +268,22 @@ def test_a_new_folder_refuses_in_an_outage_and_says_how_to_serve(
     assert "--refuse-stale is no, not yes" in run(*add, "--refuse-stale").stderr
 
 
+@pytest.mark.parametrize("on_demand", [False, True], ids=["folder", "cache"])
+def test_a_removed_folder_serves_no_old_refs(api, old, follow, team, endpoint, tmp_path, on_demand):
+    follow(refuse_stale=True, on_demand=on_demand)
+    git("clone", "--quiet", old.here, str(tmp_path / "clone"))
+    old.client.mirrors.remove(f"{team}/")
+
+    advice = re.search(r"with: quorepo (.*)", refusal(old.here))
+    with pytest.raises(errors.ApiError, match="does not follow it"):
+        list(old.client.repositories.archive(old.path, "main"))
+    assert list(old.client.repositories.archive(old.path, old.first))
+
+    run = cli_runner(tmp_path, endpoint)
+    assert not run(*shlex.split(advice[1]), QUOREPO_TOKEN=TOKEN).exit_code
+    assert refs_of(old.here)[MAIN] == old.first
+
+
 @pytest.mark.parametrize("fails", [False, True])
 def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monkeypatch, fails):
     monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.05))
