@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-import warnings
 from collections.abc import Iterable, Mapping
 from typing import TypeVar, get_args
 
@@ -32,12 +30,6 @@ def check_not_emptied(what: str, values: object, default: str) -> None:
         raise InvalidArgument.unsent(f"{what} is empty: leave it out for {default}")
 
 
-def check_pushers(pushers: object) -> None:
-    """Warns of an empty list. It is no error, as a JSON listing writes "all writers" that way."""
-    if pushers == []:
-        _warn("pushers is empty, so all writers may push: leave it out if you mean that")
-
-
 def check_consistency(asked: str) -> None:
     """Raises InvalidArgument for an unknown consistency."""
     if asked not in _CONSISTENCIES:
@@ -56,11 +48,3 @@ def check_action(action: FileAction) -> None:
 
 def _none_of(what: str, asked: str, words: Iterable[str]) -> str:
     return f"{what} {asked!r} is none of {', '.join(repr(word) for word in words if word)}"
-
-
-def _warn(text: str) -> None:
-    """Issues a warning that points at the first calling line outside the client."""
-    level, frame = 1, inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
-        level, frame = level + 1, frame.f_back
-    warnings.warn(text, stacklevel=level)

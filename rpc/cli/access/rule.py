@@ -107,7 +107,12 @@ def rule() -> None:
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("ref_pattern")
 @_restrictions(hidden=False)
-@click.option("--replace", is_flag=True, help="Drop the existing rule's options that you omit.")
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Drop the existing rule's options that you omit, and accept a pattern that looks like "
+    "another tool's syntax.",
+)
 @request_id_option
 @common_options
 def set_(

@@ -84,14 +84,25 @@ def test_setting_a_rule_tells_what_it_matches(admin, team, app, told, monkeypatc
     assert told("rule", "set", team, "*", "--no-force") == ["the rule matches at least 1 ref"]
 
 
+@pytest.mark.parametrize("pattern", ["{main,other}", "main,other", "**/main"])
+def test_a_new_rule_in_the_syntax_of_another_tool_is_refused(admin, app, pattern):
+    with pytest.raises(errors.ApiError) as refused:
+        admin.rules.set(app, pattern, no_force=True)
+    assert refused.value.metadata["needs_field"] == "replace"
+
+    admin.rules.set(app, pattern, no_force=True, replace=True)
+    admin.rules.set(app, pattern, no_force=True)
+
+
 def test_the_advice_on_a_pattern_of_another_tool_protects(app, told, push):
-    warning, *steps = told("rule", "set", app, "{other,v?}", "--no-delete")
+    warning, *steps = told("rule", "set", app, "{other,v?}", "--no-delete", "--replace")
     assert "matches no ref" in warning
     for step in steps:
         told(*shlex.split(step.removeprefix("next: quorepo access ")))
     assert set(push(":other", ":v1")) == {"other", "v1"}
     push("main:a/b")
-    assert "fewer refs than you mean" in told("rule", "set", app, "**/*", "--no-delete")[0]
+    warning, *_ = told("rule", "set", app, "**/*", "--no-delete", "--replace")
+    assert "fewer refs than you mean" in warning
     assert "'main' and 'other'" in "".join(told("rule", "set", app, "^(main|other)$", "--no-force"))
 
 
