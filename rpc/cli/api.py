@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorepo.rpc.cli.common.client import api_client
-from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options
-from quorepo.rpc.cli.common.output import emit, print_json, print_table, print_yaml, say
+from quorepo.rpc.cli.common.output import emit, note, print_json, print_table, print_yaml, say
 
 if TYPE_CHECKING:
     from quorepo.rpc.common.methods import Method
@@ -58,7 +58,8 @@ def command(
 
     The response is JSON, or YAML with -o yaml; a stream has one JSON line for each message. Names,
     paths and messages are text; content, digests and cursors are base64. Without --timeout a long
-    call uses its method's default. No call asks for confirmation.
+    call uses its method's default. No call asks for confirmation. The exit code is 7 if items of a
+    batch failed.
 
     \b
     Examples:
@@ -154,10 +155,12 @@ def _call(method: Method, messages: list[Any], settings: Settings) -> None:
     origin = click.get_current_context().get_parameter_source("timeout_s")
     timeout_s = None if origin is click.core.ParameterSource.DEFAULT else settings.timeout_s
     is_stream = method.descriptor.server_streaming
+    failed_count = 0
     try:
         with api_client(settings) as client:
             answer = client.call(messages, timeout_s=timeout_s)
             for message in answer if is_stream else [answer]:
+                failed_count += _failed_items(message)
                 _print(to_document(message), settings.output, is_stream=is_stream)
     except BrokenPipeError:  # the reader has enough; click's exit code 1 would deny a change
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -167,6 +170,16 @@ def _call(method: Method, messages: list[Any], settings: Settings) -> None:
         text = failure.message if method.changes else failure.read_message
         cause = f"{error.reason}: {text}"  # scripts look for the reason, which is stable
         raise Failure(cause, next_step=failure.next_step, exit_code=failure.exit_code) from error
+
+    if failed_count:
+        note(f"{failed_count} of the items failed; see their `error`")
+        click.get_current_context().exit(EXIT_PARTLY)
+
+
+def _failed_items(response: Any) -> int:
+    """Counts the items that have an error, if the response is that of a batch."""
+    items = getattr(response, "items", ())
+    return sum(hasattr(item, "error") and item.HasField("error") for item in items)
 
 
 def _print(document: Any, output: str, *, is_stream: bool) -> None:

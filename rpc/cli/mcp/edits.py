@@ -55,7 +55,7 @@ def _listed(value: object) -> object:
         return value
     if not all(isinstance(text, str | None) for text in value.values()):
         raise ValueError("this is not a map from paths to texts; send a list of changes")
-    if _fields(value) - {"path", "text"}:
+    if (fields := _fields(value)) - {"path", "text"} or len(fields) > 1:
         raise ValueError("a map's keys are file names; send a list even for one change: [{...}]")
     return [{"path": path, "text": text, "delete": text is None} for path, text in value.items()]
 
@@ -73,14 +73,6 @@ def _listed_choices(value: object) -> object:
 
 Changes = Annotated[list[Change], BeforeValidator(_listed)]
 Choices = Annotated[list[Choice], BeforeValidator(_listed_choices)]
-
-
-def misread_warnings(changes: list[Change]) -> list[str]:
-    """Returns a warning if the paths are the fields of one change that was sent without a list."""
-    if len(_fields({change.path: change.text for change in changes})) < 2:
-        return []
-    names = ", ".join(repr(change.path) for change in changes)
-    return [f"{names} were taken as file names; if you meant one change, undo this and send a list"]
 
 
 def new_contents(

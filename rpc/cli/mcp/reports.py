@@ -16,9 +16,9 @@ _CONFLICT_CHARACTERS_MAX = 32 * 1024
 _UNCOUNTED = "the write succeeded, but its changes could not be counted"
 
 
-def committed(client: Client, repository: str, made: CommitResult, *warnings: str) -> Answer:
+def committed(client: Client, repository: str, made: CommitResult) -> Answer:
     """Returns the answer for a new commit."""
-    files = changed_files(client, repository, "", made.commit_oid, *made.warnings, *warnings)
+    files = changed_files(client, repository, "", made.commit_oid, *made.warnings)
     return {"commit": made.commit_oid, "branch_created": made.branch_created, **files}
 
 

@@ -14,7 +14,7 @@ from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
-from quorepo.rpc.cli.mcp.edits import Changes, Choices, misread_warnings, new_contents
+from quorepo.rpc.cli.mcp.edits import Changes, Choices, new_contents
 from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
@@ -282,7 +282,7 @@ class Writes:
             made = _first_answer(
                 send_edits, [f"{one.new_oid}^" for one in recent if one.new_oid], error
             )
-        return committed(client, repository, made, *misread_warnings(files))
+        return committed(client, repository, made)
 
     def apply_patch(
         self,
@@ -320,6 +320,7 @@ class Writes:
         mode: MergeMode = "",
         message: str = "",
         resolutions: Choices | None = None,
+        ignore_folder_moves: bool = False,
         accept_protected_files: bool = False,
         expected_oid: str | None = None,
         request_id: str | None = None,
@@ -353,6 +354,7 @@ class Writes:
                 source_repository=source_repository,
                 mode=mode,
                 resolved=resolved,
+                ignore_folder_moves=ignore_folder_moves,
                 accept_protected_files=accept_protected_files,
                 message=message,
                 author=self.author,

@@ -76,6 +76,19 @@ def test_a_change_is_made_once_and_read_back(run, path, tmp_path):
     assert list(yaml.safe_load_all(run("api", "Diff", asked, "-o", "yaml").stdout)) == lines
 
 
+def test_a_batch_with_a_failed_item_is_no_success(run, client, pushed):
+    oid = client.refs.get(pushed, "refs/heads/main").oid
+
+    def batch(*repositories):
+        update = {"name": "refs/heads/copy", "new_oid": oid, "any_old": True}
+        requests = [{"repository": one, "updates": [update]} for one in repositories]
+        return run("api", "BatchUpdateRefs", json.dumps({"requests": requests}))
+
+    partly = batch(pushed, f"{pushed}-absent")
+    assert ["error" in item for item in json.loads(partly.stdout)["items"]] == [False, True]
+    assert (partly.exit_code, batch(pushed).exit_code) == (7, 0)
+
+
 def test_a_name_that_is_not_utf8_survives_a_pipe(run, client, endpoint, pushed):
     oid = client.refs.get(pushed, "refs/heads/main").oid
     names = [b"refs/odd/caf\xe9", "refs/odd/caf\ufffdxe9".encode(), "refs/odd/café".encode()]

@@ -236,9 +236,9 @@ async def test_arguments_are_understood_or_explained(client, app):
         assert "8000 lines" in await call("read_file", path="big", start_line=8001, fails=True)
         commit, one = {"branch": "main", "message": "M"}, {"path": "new", "content": "{}"}
         for name in ("text", "content"):
-            made = await call("commit", files={"path": name, name: "{}"}, **commit)
-            assert {file["path"] for file in made["files"]} == {"path", name}
-            assert "taken as file names" in made["warnings"][0]
+            files = {"path": name, name: "{}"}
+            assert "send a list" in await call("commit", files=files, fails=True, **commit)
+        await call("commit", files={"text": "{}"}, **commit)
         assert "content already" in await call("commit", files={"text": "{}"}, fails=True, **commit)
         deletion = {"path": "big", "delete": True}
         for files in (deletion, *edit("6900)", "1)")["files"]):
