@@ -36,7 +36,6 @@ from quorepo.storage.operations.replays import Growth, Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TREE
-from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -44,6 +43,7 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _NAMED_MAX = 10  # files in a refusal
 _HELD_BYTES_MAX = 256 * 1024  # a larger pack is verified from its file
 _REBASE = "fetch, rebase and push again"
+_REBASE_TO_SKIP = f"{_REBASE}; git then skips an exact copy, which you can cherry-pick again"
 _TO_RETURN = "to land it again, make a new commit with another message"
 _SIGNATURE = re.compile(rb"^gpgsig(-sha256)? ", re.MULTILINE)
 _COMMITTER = re.compile(rb"^committer (.*>).*?( [+-]\d{4})?$", re.MULTILINE)
@@ -338,7 +338,7 @@ class _Chain:
                 raise _conflicted(oid, tree, len(tree))
             warnings += trees.warnings
             if tree is not None:  # else the branch has the change
-                _check_not_undone(replay, oid)
+                replay.check_not_undone(oid, _REBASE_TO_SKIP)
                 _check_folders(objects, oid, objects.parents_of(oid), tip, tree)
                 header, gap, message = objects.get(oid)[1].partition(b"\n\n")
                 start = b"tree %b\nparent %b" % (tree.hex().encode(), tip.hex().encode())
@@ -457,26 +457,6 @@ def _check_replayable(objects: NewObjects, oid: bytes) -> None:
             f"commit {_short(oid)} is {'signed' if is_signed else 'a merge'}, and the branch has "
             "moved; the server does not rewrite such a commit",
             next_step=f"push with `-o land=merge`, or {_REBASE}",
-        )
-
-
-def _check_not_undone(replay: Replay, oid: bytes) -> None:
-    """Raises Rejected if a replayed commit brings back a change that the branch has undone.
-
-    git would skip the commit, but only its author knows whether the change is wanted again.
-    """
-    try:
-        original = replay.undone_original(oid)
-    except TooMuchWork:
-        raise Rejected(
-            f"commit {_short(oid)} is too far behind the branch to check that it undoes no revert",
-            next_step=_REBASE,
-        ) from None
-    if original:
-        raise Rejected(
-            f"commit {_short(oid)} undoes a revert, or repeats what has moved: the branch had its "
-            f"change in {_short(original)}, and no longer has it at that place",
-            next_step=f"{_REBASE}; git then skips an exact copy, which you can cherry-pick again",
         )
 
 

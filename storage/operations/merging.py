@@ -23,17 +23,20 @@ from quorepo.storage.history.encodings import in_utf8
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.signed_commits import is_by_server
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.moves import revived_folder
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Replay
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
 
+_TO_REAPPLY = "rebase in a clone to skip it, or set reapply_cherry_picks to apply it again"
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
 _CHANGE_ID = re.compile(rb"^change-id (.*)", re.MULTILINE)
@@ -71,6 +74,7 @@ class Merge(Struct, tag=True):
     message: bytes
     allow_unrelated: bool = False
     resolved: Resolved | None = None
+    checks_folders: bool = False  # refuses new files in a folder that the other side has moved
 
 
 class Pick(Struct, tag=True):
@@ -85,6 +89,7 @@ class Pick(Struct, tag=True):
     message: bytes
     allow_empty: bool
     resolved: Resolved | None = None
+    checks_folders: bool = False  # refuses new files in a folder that the other side has moved
 
 
 class Rebase(Struct, tag=True):
@@ -95,6 +100,8 @@ class Rebase(Struct, tag=True):
     upstream: bytes
     committer: bytes
     commits_max: int
+    checks_folders: bool = False  # as in `Merge`
+    checks_reverts: bool = False  # refuses a commit that undoes a revert of `onto`
 
 
 class Conflicts(Struct, tag=True):
@@ -130,6 +137,7 @@ class _Merger:
         self, objects: NewObjects, folder: Path, texts: Texts | None, file_rules: Sequence[FileRule]
     ) -> None:
         self.objects = objects
+        self.checks_folders = False
         self._texts = texts
         self._history = History(objects.packs, Caches())
         self.contents = Contents(folder)
@@ -176,7 +184,25 @@ class _Merger:
         if not isinstance(made, bytes):
             raise _Conflicted(commit, made)
         self.trees.check_carried()
+        self.check_folders(ancestor, ours, theirs, made, resolved)
         return made
+
+    def check_folders(
+        self, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes,
+        resolved: Resolved | None = None,
+    ) -> None:  # fmt: skip
+        """Raises Rejected if the tree `merged` has new files in a folder that one side has moved,
+        unless a resolution is in that folder too."""
+        if not self.checks_folders:
+            return
+        folder = revived_folder(self.objects.history, ancestor, ours, theirs, merged)
+        resolutions = resolved.resolutions if resolved else ()
+        if folder and not any(one.path.startswith(folder + b"/") for one in resolutions):
+            raise Rejected(
+                f"one side moved the folder {shown(folder)}, and the other side added files there",
+                next_step="move those files too, or set ignore_folder_moves to leave them there",
+                needs_field="ignore_folder_moves",
+            )
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
@@ -330,6 +356,11 @@ def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) 
             ]
             return _rebase(merger, spec, found)
 
+        if spec.checks_reverts:
+            replay.check_not_undone(commit, _TO_REAPPLY, needs_field="reapply_cherry_picks")
+        before, after = merger.parent_tree(commit, 0), merger.objects.tree_of(commit)
+        merger.check_folders(before, tree, after, made)
+
         author, message, encoding = _author_and_message(merger.objects, commit)
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
         tip = merger.objects.add_commit(
@@ -372,6 +403,7 @@ def check_merge(
 
 
 def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
+    merger.checks_folders = spec.checks_folders
     try:
         match spec:
             case Merge():

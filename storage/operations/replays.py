@@ -2,8 +2,8 @@
 
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
 purpose. Here only the target's present tree decides what is skipped. Its history shows where a new
-file has moved, and which commits undo a revert: a rebase warns of those, and a landing refuses
-them. Only a rebase that conflicts is tried again without the `copies`, and only if it `may_skip`
+file has moved, and which commits undo a revert: those are refused, or replayed with a warning on
+request. Only a rebase that conflicts is tried again without the `copies`, and only if it `may_skip`
 each of them.
 """
 
@@ -15,6 +15,7 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+from quorepo.storage.errors import Rejected
 from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.commit_text import commit_text
 from quorepo.storage.history.history_source import History
@@ -102,7 +103,22 @@ class Replay:
             self._warn_of_revert(commit)
         return made
 
-    def undone_original(self, commit: bytes) -> bytes | None:
+    def check_not_undone(self, commit: bytes, next_step: str, **metadata: str) -> None:
+        """Raises Rejected if an applied commit brings back a change that the target has undone.
+
+        git would skip the commit, but only its author knows whether the change is wanted again.
+        """
+        try:
+            if not (original := self._undone_original(commit)):
+                return
+            cause = _undoes(commit, original)
+        except TooMuchWork:
+            cause = (
+                f"commit {commit.hex()[:12]} is too far behind to check that it undoes no revert"
+            )
+        raise Rejected(cause, next_step=next_step, unchanged=False, **metadata)
+
+    def _undone_original(self, commit: bytes) -> bytes | None:
         """Returns the target's commit that had the change of an applied commit, if it was undone.
 
         Unlike the warning, this covers all commits that git compares. Raises TooMuchWork.
@@ -213,11 +229,7 @@ class Replay:
                 had = self._has(tree_of(old), before, after)
                 if had and not self._has(tree_of(self._onto), before, after):
                     self._undone[commit] = old
-                    self.warnings.append(
-                        f"commit {commit.hex()[:12]} undoes a revert, or repeats what has moved: "
-                        f"the target had its change in {old.hex()[:12]}, and no longer has it at "
-                        "that place"
-                    )
+                    self.warnings.append(_undoes(commit, old))
                     return
 
     @functools.cached_property
@@ -326,3 +338,10 @@ class Replay:
 
     def _size(self, side: Side | None) -> int:
         return self._objects.size(side.oid) if side and side.is_regular else 0
+
+
+def _undoes(commit: bytes, original: bytes) -> str:
+    return (
+        f"commit {commit.hex()[:12]} undoes a revert, or repeats what has moved: the target had "
+        f"its change in {original.hex()[:12]}, and no longer has it at that place"
+    )

@@ -108,7 +108,14 @@ def _operation_service(parts: MaintenanceParts) -> OperationService:
         limits=config.limits,
     )
     merges = MergeCalls(
-        parts.foreign, parts.guard, operations, steps, parts.views, parts.visible_refs, config.api
+        parts.directory,
+        parts.foreign,
+        parts.guard,
+        operations,
+        steps,
+        parts.views,
+        parts.visible_refs,
+        config.api,
     )
     return OperationService(
         disk=parts.disk,

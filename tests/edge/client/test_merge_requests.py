@@ -6,9 +6,14 @@ import dataclasses
 import uuid
 
 import pytest
+from support.edge import TOKEN
 from support.git import clone, git, refs_of
+from support.grpc_api import serving_api
+from support.levels import starting_at
 
+import quorepo
 from quorepo import errors
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.types import FileAction, Resolution, Resolved, Signature
 from quorepo.v1 import operation_pb2
 
@@ -49,7 +54,8 @@ def test_each_operation_goes_to_a_ref_and_moves_no_branch(client, path, write, r
         (calls.commit_files, ("topic", new), {"author": BOT, "message": "m"}, (topic,)),
     ):
         options |= {"to_ref": REF, "request_id": str(uuid.uuid4())}
-        first = call(path, *arguments, expected_oid=refs().get(REF, ""), **options)
+        options |= {"expected_oid": refs().get(REF, "")}
+        first = call(path, *arguments, **options)
         commit = client.commits.get(path, REF)
         assert (commit.parent_oids, commit.committer.name) == (parents, b"Bot")
         assert call(path, *arguments, **options) == first
@@ -210,3 +216,75 @@ def test_resolutions_of_a_merge_without_conflicts_are_refused(client, path, writ
         given = Resolved(check.our_commit_oid, check.their_commit_oid, [Resolution("file", "ours")])
         with pytest.raises(errors.InvalidArgument, match="no conflict for 'file'"):
             client.operations.merge(path, "main", source, author=ADA, resolved=given)
+
+
+def commit(client, path, branch, *actions):
+    return client.operations.commit_files(path, branch, actions, message="m", author=ADA).commit_oid
+
+
+def move_a_folder(client, path):
+    """`main` moves the folder `old`, to which `topic` adds a file."""
+    client.repositories.create(path)
+    commit(client, path, "main", FileAction("write", "old/1.sql", b"one\n"))
+    commit(client, path, "topic", FileAction("write", "old/2.sql", b"two\n"))
+    moved = FileAction("delete", "old/1.sql"), FileAction("write", "new/1.sql", b"one\n")
+    commit(client, path, "main", *moved)
+
+
+def revert_a_copy(client, path):
+    """`main` takes the commit of `topic`, and reverts it."""
+    client.repositories.create(path)
+    commit(client, path, "main", FileAction("write", "file", b"one\n"))
+    commit(client, path, "topic", FileAction("write", "file", b"bug\n"))
+    client.operations.cherry_pick(path, "main", "topic", committer=BOT)
+    client.operations.revert(path, "main", "main", author=BOT)
+
+
+def test_a_new_file_stays_in_a_moved_folder_only_on_request(client, path, refs):
+    move_a_folder(client, path)
+    before, calls = refs(), client.operations
+    assert "moved the folder 'old'" in calls.merge_check(path, "main", "topic").refusal
+    assert calls.merge_check(path, "main", "topic", ignore_folder_moves=True).clean
+    for call, arguments, options in (
+        (calls.merge, ("main", "topic"), {"author": ADA}),
+        (calls.cherry_pick, ("main", "topic"), {"committer": BOT}),
+        (calls.rebase, ("topic", "main"), {"committer": BOT}),
+    ):
+        with pytest.raises(errors.ApiError) as refused:
+            call(path, *arguments, **options)
+        assert refused.value.metadata["needs_field"] == "ignore_folder_moves"
+        call(path, *arguments, **options, to_ref=REF, ignore_folder_moves=True)
+        assert client.blobs.file(path, "old/2.sql", REF).data == b"two\n"
+    assert refs().items() >= before.items()
+
+
+def test_a_revert_leaves_a_file_in_a_moved_folder_only_on_request(client, path):
+    move_a_folder(client, path)
+    move = client.commits.get(path, "main").oid
+    commit(client, path, "main", FileAction("write", "new/3.sql", b"three\n"))
+    with pytest.raises(errors.ApiError) as refused:
+        client.operations.revert(path, "main", move, author=BOT)
+    assert refused.value.metadata["needs_field"] == "ignore_folder_moves"
+    client.operations.revert(path, "main", move, author=BOT, ignore_folder_moves=True)
+
+
+def test_a_rebase_undoes_a_revert_only_on_request(client, path):
+    revert_a_copy(client, path)
+    with pytest.raises(errors.ApiError) as refused:
+        client.operations.rebase(path, "topic", "main", committer=BOT)
+    assert refused.value.metadata["needs_field"] == "reapply_cherry_picks"
+    made = client.operations.rebase(path, "topic", "main", committer=BOT, reapply_cherry_picks=True)
+    assert made.commits_replayed == 1
+
+
+def test_before_the_upgrade_is_finished_both_only_warn(tmp_path):
+    with (
+        starting_at(BASE_LEVEL),
+        serving_api(tmp_path / "data") as api,
+        quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as client,
+    ):
+        move_a_folder(client, "moved")
+        revert_a_copy(client, "reverted")
+        assert client.operations.merge_check("moved", "main", "topic").clean
+        assert client.operations.merge("moved", "main", "topic", author=ADA).warnings
+        assert client.operations.rebase("reverted", "topic", "main", committer=BOT).warnings

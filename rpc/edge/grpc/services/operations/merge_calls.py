@@ -26,6 +26,7 @@ from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
     expected_value,
     value_to_keep,
 )
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
 from quorepo.storage.errors import (
@@ -39,6 +40,7 @@ from quorepo.storage.operations.operation_jobs import Refused
 from quorepo.v1 import common_pb2, operation_pb2
 
 PB = operation_pb2
+_OVERRIDES_LEVEL = 17  # of `ignore_folder_moves` and `reapply_cherry_picks`
 _MODES = {
     PB.MergeRequest.MODE_UNSPECIFIED: "any",
     PB.MergeRequest.MODE_FAST_FORWARD_OR_MERGE: "any",
@@ -64,6 +66,7 @@ class MergeCalls:
 
     def __init__(
         self,
+        directory: Directory,
         foreign: ForeignRevisions,
         guard: Guard,
         operations: Operations,
@@ -72,6 +75,7 @@ class MergeCalls:
         visible_refs: VisibleRefs,
         api: ApiSection,
     ) -> None:
+        self._directory = directory
         self._foreign = foreign
         self._guard = guard
         self._operations = operations
@@ -107,6 +111,7 @@ class MergeCalls:
                 text,
                 request.allow_unrelated_histories,
                 resolved_of(request.destination, ours, theirs),
+                checks_folders=self._refuses(request.ignore_folder_moves),
             )
             return await self._build_on_tip(view, branch, spec, request)
 
@@ -194,7 +199,15 @@ class MergeCalls:
             )
             commits_max = self._api.rebase_commits_max
             ours = await self._start(view, branch, request.destination)
-            spec = merging.Rebase(ours, onto, upstream, committer, commits_max)
+            spec = merging.Rebase(
+                ours,
+                onto,
+                upstream,
+                committer,
+                commits_max,
+                checks_folders=self._refuses(request.ignore_folder_moves),
+                checks_reverts=self._refuses(request.reapply_cherry_picks),
+            )
             return await self._build_on_tip(view, branch, spec, request)
 
         try:
@@ -227,10 +240,15 @@ class MergeCalls:
                 request.message,
                 request.allow_empty,
                 resolved_of(request.destination, ours, commit),
+                checks_folders=self._refuses(request.ignore_folder_moves),
             )
             return await self._build_on_tip(view, branch, spec, request)
 
         return await self._steps.change(request, branch, build, context, request.expected)
+
+    def _refuses(self, is_overridden: bool) -> bool:
+        """Returns whether a check refuses. It only warns while no caller can override it."""
+        return not is_overridden and self._directory.level >= _OVERRIDES_LEVEL
 
     async def _build_on_tip(
         self,
@@ -269,8 +287,23 @@ class MergeCalls:
         theirs = await self._steps.commit(view, request.source)
         if is_pick:
             return merging.Pick(
-                ours, theirs, pick.mainline, pick.revert, nobody, nobody, b"", allow_empty=False
+                ours,
+                theirs,
+                pick.mainline,
+                pick.revert,
+                nobody,
+                nobody,
+                b"",
+                allow_empty=False,
+                checks_folders=self._refuses(request.ignore_folder_moves),
             )
         return merging.Merge(
-            ours, theirs, "any", nobody, nobody, b"", request.allow_unrelated_histories
+            ours,
+            theirs,
+            "any",
+            nobody,
+            nobody,
+            b"",
+            request.allow_unrelated_histories,
+            checks_folders=self._refuses(request.ignore_folder_moves),
         )
