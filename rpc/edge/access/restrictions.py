@@ -75,9 +75,8 @@ class Restrictions:
         """Plans a rename, which the repository's own grants follow. Raises PermissionDenied."""
         transfer = self._compare(source, source._replace(path=path))
         self._check_public(identity, transfer.gains, f"move {source.path!r} to {path!r}")
-        if (
-            transfer.gains
-        ):  # as for a copy, because a creator's grant may hide what a `none` overrode
+        if transfer.gains:
+            # Compare as for a copy, because a creator's grant may hide what a `none` overrode.
             for gain in self._compare(source, Resource(path)).gains:
                 if gain.lifts_exclusion and gain.old_scope != source.repository_id:
                     transfer.kept[gain.subject] = "none"
