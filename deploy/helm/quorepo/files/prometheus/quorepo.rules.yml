@@ -342,6 +342,13 @@ groups:
         annotations:
           summary: "a membership change in {{ $labels.job }} has been running for six hours"
           action: "quorepo node list shows what it is waiting for; quorepo node cancel aborts the addition of a node"
+      - alert: QuorepoUpgradeBlocked
+        expr: max by (job) (quorepo_health_problems{kind=~"too_old|level_held"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "an upgrade of {{ $labels.job }} has skipped a step: some nodes do not replicate, or refuse writes"
+          action: "quorepo cluster health names the nodes, and the next step"
       - alert: QuorepoUpgradeUnfinished
         expr: max by (job) (quorepo_health_problems{kind="versions"}) > 0
         for: 1d
