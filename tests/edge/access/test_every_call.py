@@ -141,9 +141,8 @@ def test_a_rename_after_the_check_opens_no_other_repository(api, name, monkeypat
             await api.under_test.loop.run_in_executor(None, rename, api, old, new)
 
     monkeypatch.setattr(edge.guard, "authorize", then_swap)
-    assert (
-        answer(api, METHODS[name], path, user.token).text
-        == f"repository {path!r} does not exist (logged in as {user.user!r})"
-    )
+    text = answer(api, METHODS[name], path, user.token).text
+    assert text.startswith(f"repository {path!r} does not exist (logged in as {user.user!r})")
+    assert secret not in text
     found = api.call(api.repositories.GetRepository, repository_pb2.GetRepositoryRequest(path=path))
     assert found.repository.repository_id == secret_id

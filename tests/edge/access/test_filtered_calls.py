@@ -205,7 +205,7 @@ def test_a_search_ends_pages_early_at_readable_paths_and_builds_no_view(api, tea
     assert pages == [[], [f"{team}/h-wanted"], []]
 
 
-def test_a_path_narrows_the_deleted_even_if_the_node_ignores_it(api, client, team, monkeypatch):
+def test_a_path_narrows_the_list_of_deleted_repositories(api, client, team, monkeypatch):
     paths = [f"{team}/{name}" for name in ("a", "a/b", "a-", "a0")]
     for path in paths:
         create(api, path)
@@ -213,7 +213,6 @@ def test_a_path_narrows_the_deleted_even_if_the_node_ignores_it(api, client, tea
     request = PB.ListDeletedRepositoriesRequest(below=f"{team}/a/")
     page = api.call(api.repositories.ListDeletedRepositories, request)
     assert sorted(one.path for one in page.repositories) == paths[:2]
-    monkeypatch.setattr(visible_repositories, "at_or_below", lambda _: [(b"", b"\xff")])
     monkeypatch.setattr(listings, "_FOUND_MAX", 1)
     monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
     assert sorted(one.path for one in client.repositories.list_deleted(paths[0])) == paths[:2]

@@ -29,6 +29,13 @@ def push(api, path, request_id, token):
     return b"".join(answer.chunk for answer in answers).decode()
 
 
+def move_away(api, path, new_path):
+    """Renames a repository, and frees its former path for pushes."""
+    rename(api, path, new_path)
+    create(api, path)
+    delete(api, path)
+
+
 @pytest.mark.parametrize(
     "name", ["CreateRepository", "ForkRepository", "RenameRepository", "DeleteRepository"]
 )
@@ -53,7 +60,7 @@ def test_another_caller_gets_no_report_of_a_push_and_no_id_of_a_token(api, team)
     first, second = (add_user(api, "write", f"{team}/") for _ in range(2))
     path, request_id = f"{team}/app", new_id()
     report = push(api, path, request_id, first.token)
-    rename(api, path, f"{team}-secret")
+    move_away(api, path, f"{team}-secret")
     assert FOREIGN in push(api, path, request_id, second.token)
     assert push(api, path, request_id, first.token) == report
     request = user_pb2.CreateTokenRequest(user=first.user, request_id=new_id())
@@ -65,9 +72,9 @@ def test_another_caller_gets_no_report_of_a_push_and_no_id_of_a_token(api, team)
 def test_the_id_of_a_creation_lets_no_push_into_the_moved_repository(api, team):
     request = PB.CreateRepositoryRequest(path=f"{team}/app", request_id=new_id())
     api.call(api.repositories.CreateRepository, request)
-    rename(api, request.path, f"{team}-secret")
+    move_away(api, request.path, f"{team}-secret")
     user = add_user(api, "write", f"{team}/")
-    assert "later renamed" in push(api, request.path, request.request_id, user.token)
+    assert FOREIGN in push(api, request.path, request.request_id, user.token)
     assert refs_of(api.under_test.url(f"{team}-secret")) == {}
 
 

@@ -19,7 +19,7 @@ import quorepo
 from quorepo.errors import ApiError, PermissionDenied, ReferenceMismatch
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.writes.transaction_gate import Gate
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Gate
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 
 MAIN, OTHER = "refs/heads/main", "refs/heads/other"
@@ -162,7 +162,10 @@ def test_a_partial_update_keeps_its_answer_without_the_rule(admin, app, work):
     why = f"deletion prohibited by rule 'other' on {app!r}"
     assert [(each.status, each.refusal) for each in results] == [("refused", why), ("ok", "")]
     admin.rules.remove(app, "other")
-    assert admin.refs.update(app, updates, **named) == (revision, results)
+    again, results = admin.refs.update(app, updates, **named)
+    assert again == revision
+    verdicts = [(each.status, each.refusal) for each in results]
+    assert verdicts == [("refused", REFUSED_BEFORE), ("ok", "")]
 
 
 def test_a_repeat_keeps_its_answer_under_a_new_rule(admin, team, app):
