@@ -17,18 +17,13 @@ FILTERED = {
     "CheckRepositoryExists",
     "GetPathUsage",
 }
-READING = {method.name for method in reads()} - {"FsckRepository", "ListRefLog"} - FILTERED
+OF_THE_PAST = {"ListRefLog", "ListLfsFiles"}  # the reader is newer than the repository
+READING = {method.name for method in reads()} - {"FsckRepository"} - OF_THE_PAST - FILTERED
 READING |= {"MergeCheck", "UploadPack", "Watch", "MintToken", "GetCommitKeys"}
 WRITING = {name.partition("/")[2] for name in METHODS if name.startswith("OperationService/")}
 WRITING |= {"UpdateRefs", "BatchUpdateRefs", "DeleteRefs", "SetHead", "SetDefaultBranch"}
-WRITING |= {
-    "ReceivePack",
-    "ListRules",
-    "ListRefLog",
-    "RestoreRefs",
-    "UploadLfsFile",
-    "DeleteLfsLock",
-}
+WRITING |= {"ReceivePack", "ListRules", "RestoreRefs", "UploadLfsFile", "DeleteLfsLock"}
+WRITING |= OF_THE_PAST
 # They name no path; test_filtered_calls.py and test_import_rights.py give them real ids.
 BY_ID = {"UndeleteRepository", "GetOperation", "WaitOperation", "CancelOperation"}
 
