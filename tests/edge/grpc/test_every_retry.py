@@ -218,7 +218,7 @@ def test_a_call_is_retried_concurrently_after_a_rename_and_after_a_deletion(
     check_retry(call, first)
     paths = [one.path for one in client.repositories.list(path_prefix=path)]  # and new ones
     for one in paths:
-        client.repositories.rename(one, f"moved/{one}")
+        client.repositories.rename(one, f"moved/{one}", keep_expiry=True)
     check_retry(call, first, APPLIED)
     if hasattr(call.request, "repository"):
         moved = copy.deepcopy(call)
