@@ -76,7 +76,8 @@ def test_every_write_refuses_a_different_request(api, clients, other, app, name)
     elif name.endswith("BatchUpdateRefs"):  # each item is a request
         different.requests[0].MergeFromString(UNKNOWN_FIELD)
     else:
-        (different[0] if isinstance(different, tuple) else different).MergeFromString(UNKNOWN_FIELD)
+        changed = different[0].header if isinstance(different, tuple) else different
+        changed.MergeFromString(UNKNOWN_FIELD)
     assert FOREIGN in told(api, other, Call(call.method, different))
     assert REUSED in told(api, TOKEN, Call(call.method, different))
     assert told(api, TOKEN, call) == first

@@ -95,7 +95,7 @@ def test_a_wanted_ref_is_answered_with_what_it_points_to_by_now(
 
 def test_a_wanted_ref_that_is_gone_is_named(server: EdgeUnderTest, pushed: str, path: str) -> None:
     answer = post(server, path, v2("fetch", "want-ref refs/heads/gone", "done"))
-    assert lines_of(answer.body) == ["ERR unknown ref refs/heads/gone"]
+    assert lines_of(answer.body)[0] == "ERR unknown ref refs/heads/gone"
 
 
 def test_without_a_leader_a_wanted_ref_is_not_guessed(

@@ -219,7 +219,7 @@ def test_bad_packs_are_refused_and_nothing_is_made(api: Api, history: WorkTree, 
     tag_as_branch = git("rev-parse", "v1", cwd=history.path).stdout.strip().encode()
     no_commit = b"# v2 git bundle\n" + tag_as_branch + b" refs/heads/a\n\n" + good[at:]
     flipped = good[: at + 40] + bytes([good[at + 40] ^ 1]) + good[at + 41 :]
-    for bundle in (good[:-30], good[:at], good + b"x", flipped, missing, no_commit):
+    for bundle in (good[:-30], good[:at], good + bytes(2000), flipped, missing, no_commit):
         assert refused(api, path, bundle).info.reason == "CORRUPT_PACK"
     assert create(api, path, good).revision.counter == 1
 

@@ -17,6 +17,7 @@ from support.importing import answer, imported
 from support.lfs_http import Lfs, named
 from support.lfs_pointers import pointer
 
+from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.http import lfs_endpoint
 from quorepo.rpc.edge.imports.fetching import Source, SourceFailed
 from quorepo.rpc.edge.mirrors import steps
@@ -79,7 +80,8 @@ def pair(api, client, path, remote):
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
 def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_format, monkeypatch):
     pair = Pair(api, client, path, remote, object_format)
-    monkeypatch.setattr(pair.node.edge.mirror_sender, "hidden", (b"refs/heads/hidden",))
+    hiding = GitSection(hidden_refs=("refs/heads/hidden",))
+    monkeypatch.setattr(pair.node.edge.mirror_sender, "git", hiding)
     git("-C", str(pair.bare), "config", "receive.unpackLimit", "1")
     pair.work.git("tag", "--annotate", "--message=release", "v1")
     pair.push("v1")

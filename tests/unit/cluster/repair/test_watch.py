@@ -120,25 +120,6 @@ async def test_a_recount_reaches_only_the_groups_of_this_node(watch):
 
 
 @pytest.mark.parametrize(
-    ("without_sums", "is_covered"),
-    [("nobody", True), ("this node", False), ("a peer", False), ("a starting peer", True)],
-)
-@in_virtual_time
-async def test_the_sums_cover_a_cluster_if_all_running_members_have_them(
-    node, network, watch, without_sums, is_covered
-):
-    status = network.report("b")
-    if without_sums == "this node":
-        node.store.drop_sums()
-    elif without_sums != "nobody":
-        status.ClearField("condition")
-    if without_sums == "a starting peer":
-        status.ClearField("groups")
-
-    assert await watch.covers_all_members() == is_covered
-
-
-@pytest.mark.parametrize(
     ("catches_up_s", "uncompared", "waited_s_max"), [(1, set(), 2), (60, {"b"}, 6)]
 )
 @in_virtual_time

@@ -74,7 +74,7 @@ def test_the_printed_policies_allow_each_job_and_no_more(store, site, backup, mo
         with pytest.raises(ArchiveRefused, match="denies access"):
             forbidden("timelines/1")
     use_keys(monkeypatch, "expiry")
-    backup("purge gone --yes")
+    backup("purge gone --archive-only --yes")
     assert not site.holds(b"secret")
     archive = Archive.open(store.url)
     expire(archive, plan_expiry(archive, site.folder, now_ms=now_ms() + 2 * DAY_MS, keep_ms=1))
@@ -121,7 +121,9 @@ def test_a_taken_name_may_be_denied_but_a_reader_is_no_writer(store, archive, mo
         archive.bucket.check_conditional_writes()
 
 
-@pytest.mark.parametrize("line", ["list", "verify", "expire --keep 9d --yes", "purge app --yes"])
+@pytest.mark.parametrize(
+    "line", ["list", "verify", "expire --keep 9d --yes", "purge app --archive-only --yes"]
+)
 def test_mistakes_are_named_and_are_no_outage(store, backup, tmp_path, monkeypatch, line):
     assert "bucket does not exist" in backup(line, EXIT_FAILED, store.url.replace("//b", "//p"))
     assert "folder does not exist" in backup(line, EXIT_FAILED, str(tmp_path / "mistyped"))
@@ -241,7 +243,7 @@ def test_a_purge_reads_the_log_once(store, site, backup):
     site.work()
     reads = collections.Counter()
     store.on_request = lambda method, path: reads.update([(method, path.removeprefix("/backup/"))])
-    backup("purge gone --yes")
+    backup("purge gone --archive-only --yes")
     segments = [name for name in store.objects("log") if "/segments/" in name]
     rewritten = [name for name in segments if reads["PUT", name]]
     assert len(rewritten) == 1
