@@ -17,7 +17,7 @@ from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.tier.cached_disk import Stores
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.limits import StorageLimits
 
 

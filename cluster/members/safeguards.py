@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 
 from google.protobuf import json_format
 
-from quorepo.internal.v1.core_pb2 import CoreStatus, MemberSafeguards, Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
+from quorepo.internal.v1.core_pb2 import CoreStatus, MemberSafeguards
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.ticks import next_tick
@@ -39,6 +41,20 @@ def strictest(all_safeguards: Collection[Safeguards]) -> Safeguards:
         prune_grace_s=max(one.prune_grace_s for one in all_safeguards),
         history_retention_s=max(one.history_retention_s for one in all_safeguards),
     )
+
+
+def config_values(safeguards: Safeguards) -> dict[str, object]:
+    """Returns the safeguards as values of the configuration, by key."""
+    history_s = safeguards.history_retention_s
+    return {
+        "git.hidden_refs": tuple(safeguards.hidden_refs),
+        "storage.sweep": not safeguards.never_sweeps,
+        "storage.prune": not safeguards.never_prunes,
+        "storage.retired_retention_s": safeguards.retired_retention_s,
+        "storage.undelete_retention_s": safeguards.undelete_retention_s,
+        "storage.prune_grace_s": safeguards.prune_grace_s,
+        "storage.history_retention_s": 0.0 if history_s == math.inf else history_s,
+    }
 
 
 def read_safeguards(data_dir: Path) -> MemberSafeguards | None:

@@ -74,7 +74,7 @@ from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.cluster.state.machine.tombstones import deleted_before
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in

@@ -12,7 +12,7 @@ import math
 import operator
 from pathlib import Path
 
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.rpc.config.node_config import NodeConfig
 
 SHARED_KEYS = (

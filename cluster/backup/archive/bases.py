@@ -91,6 +91,7 @@ def write_base(
     places: PackLocator,
     parts_max: int,
     open_tier: OpenTier | None = None,
+    safeguards: archive_pb2.Safeguards | None = None,
 ) -> WrittenBase:
     """Archives `state`, a copy of the group's state in a scratch folder of its own.
 
@@ -101,7 +102,9 @@ def write_base(
     catalog = state.with_name("catalog.sqlite3")
     with contextlib.closing(connect_reader(state, _BUSY_TIMEOUT_S)) as connection:
         position = load_position(connection)
-        base = archive_pb2.Base(index=position.applied_index, time_ms=position.log_time_ms)
+        base = archive_pb2.Base(
+            index=position.applied_index, time_ms=position.log_time_ms, safeguards=safeguards
+        )
         with contextlib.closing(_known(log, state.with_name("known.sqlite3"), base)) as known:
             started = -_STOCK_AGE_S_MAX
             while time.monotonic() - started >= _STOCK_AGE_S_MAX:

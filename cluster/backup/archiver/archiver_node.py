@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 import grpc
 
 from quorepo.cluster.backup.archive.core_feed import BASES
+from quorepo.cluster.members.safeguards import strictest
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.repair.record import read_record
 from quorepo.cluster.state.database import connect_reader, copy_checked, finding_damage
@@ -24,7 +25,7 @@ from quorepo.cluster.state.generations import current_generation, refuse_out_of_
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.cluster.state.sums.head import Trust, read_head
-from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
+from quorepo.internal.v1 import archive_pb2, archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_oid
@@ -73,6 +74,11 @@ class OwnNode:
     def status(self, *, with_peers: bool = False) -> core_pb2.CoreStatus:
         request = core_pb2.CoreStatusRequest(this_node_only=not with_peers)
         return _call(self._stub.GetStatus, request)
+
+    def safeguards(self) -> archive_pb2.Safeguards | None:
+        """Returns the strictest safeguards of all members; None until the core knows them."""
+        known = self.status().safeguards
+        return strictest(known.members.values()) if known.members and not known.incomplete else None
 
     def load(self, group: int, repository_id: str, digest: bytes) -> None:
         """Asks the core to load a file from the tier or a peer, and waits.

@@ -22,10 +22,11 @@ from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import holder_of, stored_among
 from quorepo.cluster.state.machine.rewind_records import last_rewind
-from quorepo.internal.v1 import archiver_pb2
+from quorepo.internal.v1 import archive_pb2, archiver_pb2
 from quorepo.storage.errors import Rejected
 from quorepo.storage.processes.logs import fields
 
@@ -228,6 +229,8 @@ class LedGroup:
         replaced_index = self._node.replaced_index(self._log.group)
         if self._needed.stamp.log_index <= replaced_index < self._upload.index:
             return "the state was replaced"  # the log may have other results on the last base
+        if self._safeguards() not in (None, self._needed.safeguards):
+            return "the hidden refs or retentions changed"
         verified_ms, passed = last_verification(self._log.archive)
         if not passed and verified_ms > max(self._base[1], self._answered_failure_ms):
             return "a verification failed"
@@ -238,6 +241,10 @@ class LedGroup:
         if requests and self._lost and self._upload.index > self._needed.stamp.log_index:
             return "lost packs may no longer be needed"
         return "it is due" if self._is_base_due() else ""
+
+    def _safeguards(self) -> archive_pb2.Safeguards | None:
+        """Returns what a base must record. Only the directory's do, because they are small."""
+        return self._node.safeguards() if self._log.group == GROUP_DIRECTORY else None
 
     def _is_base_due(self) -> bool:
         needed, config = self._needed, self._config
@@ -256,7 +263,12 @@ class LedGroup:
             self._node.read_index(group)  # the core hears of an applied entry after the state
             self._upload.archive_up_to(index)
             written = write_base(
-                self._log, state, self._upload.places, self._config.parts_max, self._open_tier
+                self._log,
+                state,
+                self._upload.places,
+                self._config.parts_max,
+                self._open_tier,
+                self._safeguards(),
             )
         # A file may have come back during the base, so it is useless only at its second failure.
         self._lost = {k: self._files(*k) if k in self._lost else set() for k in written.lost}

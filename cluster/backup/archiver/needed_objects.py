@@ -51,6 +51,7 @@ class NeededObjects:
         self._log, self.stamp = log, stamp
         base = log.base(stamp)
         self.base_bytes = base.state.size_bytes + base.catalog.size_bytes
+        self.safeguards = base.safeguards
         self.log_bytes = 0  # of the segments and packs since
         self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
         self._seen: set[str] = set()

@@ -31,6 +31,7 @@ from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeli
 from quorepo.cluster.backup.archive.unpacking import plan_packs
 from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.backup.restore.former_safeguards import archived_safeguards
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
 from quorepo.cluster.backup.restore.unread_changes import unread_changes
 from quorepo.cluster.groups import GROUP_DIRECTORY
@@ -88,6 +89,11 @@ class Plan:
         later = list(self._later_directories())
         newest = later[-1] if later else self.groups[GROUP_DIRECTORY]
         self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms
+        # The restored refs may have been hidden only then, or only later.
+        self.safeguards = [
+            archived_safeguards(self.groups[GROUP_DIRECTORY].log, wanted.moment.time_ms),
+            archived_safeguards(newest.log),
+        ]
 
         states = {group: one.state for group, one in self.groups.items()}
         draft = Draft(states, CAUSE, time.time_ns() // 1_000_000)

@@ -24,12 +24,14 @@ from quorepo.cluster.backup.archive.bases import ArchiveListing
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
 from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
+from quorepo.cluster.backup.restore.former_safeguards import laxer_settings, refuse_laxer
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
 from quorepo.cluster.backup.restore.own_tier import OwnTier, TierOrder
 from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.disk_error import refuse_noted
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
@@ -61,8 +63,10 @@ class Order:
     lease_s: float
     limits: StorageLimits
     reserve_bytes: int
+    safeguards: Safeguards
     allow_partial: bool
     allow_unread_revocations: bool
+    allow_laxer_settings: bool
     say: Callable[[str], None]
 
 
@@ -102,7 +106,8 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
 
 
 def refuse_hopeless(order: Order, report: Report) -> None:
-    """Raises Rejected if the archive lacks something or is too new, or the disk lacks space."""
+    """Raises Rejected if the archive lacks something or is too new, the configuration is laxer
+    than the old cluster's, or the disk lacks space."""
     if not report["whole"] and not order.allow_partial:
         lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
         last = report["last_whole_moment"]
@@ -118,6 +123,8 @@ def refuse_hopeless(order: Order, report: Report) -> None:
             next_step="restore with the newer release; or add --allow-unread-revocations, and "
             "repeat the revocations before clients reach the cluster",
         )
+    if not order.allow_laxer_settings:
+        refuse_laxer(report["laxer_settings"])
     if report["needed_bytes"] + order.reserve_bytes > report["free_bytes"]:
         raise Rejected(
             f"the restore needs {report['needed_bytes']:,} bytes beside storage.reserve_bytes "
@@ -254,6 +261,7 @@ class _Run:
             "restricted": [one._asdict() for one in plan.restricted],
             "lost_rules": plan.lost_rules,
             "unread_revocations": plan.unread,
+            "laxer_settings": laxer_settings(self._order.safeguards, plan.safeguards),
             "purged": plan.purged,
             "mended": [one._asdict() for one in plan.repaired],
             "notes": [*plan.notes, *self._tier_notes(plan)],

@@ -28,6 +28,11 @@ from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.backup.restore.former_safeguards import (
+    archived_safeguards,
+    laxer_settings,
+    refuse_laxer,
+)
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.site import dropping
@@ -40,9 +45,11 @@ from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import renewed_fence_record
 from quorepo.cluster.backup.site.longest_log import LogExtension, LongestLog, ScratchState
 from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.histories import Relation
 from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states, furthest
+from quorepo.cluster.members.safeguards import read_safeguards
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.lookups.tier import stored_names
@@ -67,6 +74,7 @@ _NO_FINDINGS: Report = {
     "failing": [],
     "dropped": [],
     "kept_journal": None,
+    "laxer_settings": {},
 }
 
 
@@ -86,6 +94,8 @@ class TakeoverSettings:
     exported: bool = False  # the survivor's history continues, whatever others there are
     drops_failing: bool = False  # a log may end before an entry that cannot be applied
     lost: tuple[str, ...] = ()  # for that: the nodes whose disks cannot be compared
+    safeguards: archive_pb2.Safeguards = dataclasses.field(default_factory=archive_pb2.Safeguards)
+    allow_laxer_settings: bool = False
 
 
 class Takeover:
@@ -171,6 +181,8 @@ class Takeover:
                 'with --exported on the node to continue with; see "Machines restored from '
                 'snapshots" in docs/recovery.md',
             )
+        if not self._settings.allow_laxer_settings:
+            refuse_laxer(report["laxer_settings"])
 
     def furthest(self, report: Report) -> Survivor:
         """Returns the disk with the longest log, among those that do not differ from the survivor's
@@ -186,6 +198,14 @@ class Takeover:
     def _compare(self) -> list[Disagreement]:
         is_restored = self._settings.exported or any(one.refused for one in self._survivors)
         return find_disagreements(self._survivors, self.logs, may_be_restored=is_restored)
+
+    def _former_safeguards(self) -> Iterator[archive_pb2.Safeguards]:
+        """Yields the old members' safeguards, as the disks and the archive know them."""
+        for survivor in self._survivors:
+            if known := read_safeguards(survivor.data_dir):
+                yield from known.members.values()
+        if GROUP_DIRECTORY in self.logs:
+            yield archived_safeguards(self.logs[GROUP_DIRECTORY])
 
     def _may_be_other_history(self, relation: Relation) -> bool:
         # A second site's learner may be far behind, and its takeover must not wait for an export.
@@ -347,6 +367,7 @@ class Takeover:
             "damaged": [],
             "purged": purged,
             "mended": [one._asdict() for one in repaired],
+            "laxer_settings": laxer_settings(self._settings.safeguards, self._former_safeguards()),
             **self._findings(logs, disagreements),
         }
 

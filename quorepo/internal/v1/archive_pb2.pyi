@@ -173,6 +173,7 @@ class Base(_message.Message):
     CATALOG_FIELD_NUMBER: _builtins.int
     SEGMENT_FIELD_NUMBER: _builtins.int
     PACK_BYTES_FIELD_NUMBER: _builtins.int
+    SAFEGUARDS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
     """log time"""
@@ -188,6 +189,10 @@ class Base(_message.Message):
     def catalog(self) -> Global___BaseFile:
         """says where the archive has the state's packs"""
 
+    @_builtins.property
+    def safeguards(self) -> Global___Safeguards:
+        """in force at made_ms; only in the directory's bases, since 0.15.0"""
+
     def __init__(
         self,
         *,
@@ -198,14 +203,58 @@ class Base(_message.Message):
         catalog: Global___BaseFile | None = ...,
         segment: _builtins.int = ...,
         pack_bytes: _builtins.int = ...,
+        safeguards: Global___Safeguards | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "state", b"state"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "safeguards", b"safeguards", "state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "index", b"index", "made_ms", b"made_ms", "pack_bytes", b"pack_bytes", "segment", b"segment", "state", b"state", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "index", b"index", "made_ms", b"made_ms", "pack_bytes", b"pack_bytes", "safeguards", b"safeguards", "segment", b"segment", "state", b"state", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Base: _TypeAlias = Base  # noqa: Y015
+
+@_typing.final
+class Safeguards(_message.Message):
+    """A node's settings that hide refs or delay deletion; see cluster/members/safeguards.py.
+    The empty message hides and keeps nothing.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HIDDEN_REFS_FIELD_NUMBER: _builtins.int
+    NEVER_SWEEPS_FIELD_NUMBER: _builtins.int
+    NEVER_PRUNES_FIELD_NUMBER: _builtins.int
+    RETIRED_RETENTION_S_FIELD_NUMBER: _builtins.int
+    UNDELETE_RETENTION_S_FIELD_NUMBER: _builtins.int
+    PRUNE_GRACE_S_FIELD_NUMBER: _builtins.int
+    HISTORY_RETENTION_S_FIELD_NUMBER: _builtins.int
+    never_sweeps: _builtins.bool
+    never_prunes: _builtins.bool
+    retired_retention_s: _builtins.float
+    undelete_retention_s: _builtins.float
+    prune_grace_s: _builtins.float
+    history_retention_s: _builtins.float
+    """infinite: it keeps everything"""
+    @_builtins.property
+    def hidden_refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        hidden_refs: _abc.Iterable[_builtins.str] | None = ...,
+        never_sweeps: _builtins.bool = ...,
+        never_prunes: _builtins.bool = ...,
+        retired_retention_s: _builtins.float = ...,
+        undelete_retention_s: _builtins.float = ...,
+        prune_grace_s: _builtins.float = ...,
+        history_retention_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hidden_refs", b"hidden_refs", "history_retention_s", b"history_retention_s", "never_prunes", b"never_prunes", "never_sweeps", b"never_sweeps", "prune_grace_s", b"prune_grace_s", "retired_retention_s", b"retired_retention_s", "undelete_retention_s", b"undelete_retention_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Safeguards: _TypeAlias = Safeguards  # noqa: Y015
 
 @_typing.final
 class BaseFile(_message.Message):

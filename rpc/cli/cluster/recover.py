@@ -15,6 +15,7 @@ from quorepo.cluster.groups import GROUPS
 from quorepo.rpc.cli.cluster.takeover_dialog import (
     access_line,
     after_claim,
+    allow_laxer_option,
     iso_time,
     next_steps,
     report_lines,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 @click.option("--force", is_flag=True, help="Recover, after you have typed the cluster's name.")
 @click.option("--cluster-name", help="The cluster's id, so that the command does not ask for it.")
 @without_archive_option
+@allow_laxer_option
 @click.option(
     "--exported",
     is_flag=True,
@@ -109,7 +111,7 @@ def recover(
         survivors = _inspect(node.node.data_dir, compare, scratch)
         own = survivors[0]
         settings = dataclasses.replace(
-            takeover_settings(node, "recover", without_archive=flags["without_archive"]),
+            takeover_settings(node, "recover", flags),
             exported=flags["exported"],
             drops_failing=flags["drop_failing_entry"],
             lost=lost,

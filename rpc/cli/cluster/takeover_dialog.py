@@ -6,7 +6,7 @@ import contextlib
 import datetime
 import shlex
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,12 @@ without_archive_option = click.option(
     is_flag=True,
     help="Do not use backup.url now: writes that only the archive has are lost, and the old "
     "cluster is fenced only when this node reaches the archive.",
+)
+allow_laxer_option = click.option(
+    "--allow-laxer-settings",
+    is_flag=True,
+    help="Begin the new cluster even if --config hides fewer refs or deletes data earlier than "
+    "the old cluster did.",
 )
 
 
@@ -115,8 +121,9 @@ def after_claim() -> Iterator[None]:
         ) from error
 
 
-def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) -> TakeoverSettings:
+def takeover_settings(node: NodeConfig, cause: str, flags: Mapping[str, bool]) -> TakeoverSettings:
     from quorepo.cluster.backup.site.takeover import TakeoverSettings
+    from quorepo.rpc.config.shared_keys import safeguards_of
     from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
 
     cluster = node.cluster
@@ -128,7 +135,9 @@ def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) ->
         url=node.backup.url,
         key_file=node.backup.key_file,
         lease_s=node.backup.lease_s,
-        without_archive=without_archive,
+        without_archive=flags["without_archive"],
+        safeguards=safeguards_of(node),
+        allow_laxer_settings=flags["allow_laxer_settings"],
         fresh_ms=TimestampFile(node.node.data_dir / MAJORITY_SEEN).read(),
     )
 
@@ -143,13 +152,21 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
         if one["entries_replaced"]:
             line += f", in place of {one['entries_replaced']} that were not certain"
         lines.append(line)
-    lines += _history_lines(report) + _dropped_lines(report)
+    lines += _history_lines(report) + _dropped_lines(report) + laxer_lines(report)
     lines += [f"LOST, though committed: {text}" for text in report["missing"]]
     lines += [f"DAMAGED: {path} lacks a pack" for path in report["damaged"]]
     lines += [f"purged: repository {key}" for key in report["purged"]]
     lines += [f"{one['path']}: {one['what']}" for one in report["mended"]]
     lines.append(takeover_loss(report, is_planned=is_planned))
     return lines if is_planned else lines + _fence_lines(report, node)
+
+
+def laxer_lines(report: Report) -> list[str]:
+    """Formats the settings of the old cluster that the configuration lacks."""
+    from quorepo.cluster.backup.restore.former_safeguards import setting_lines
+
+    lines = setting_lines(report.get("laxer_settings", {}))  # an older release's report has none
+    return [f"LAXER than the old cluster, which had {line}" for line in lines]
 
 
 def _history_lines(report: Report) -> list[str]:

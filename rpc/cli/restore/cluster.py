@@ -22,7 +22,7 @@ from quorepo.cluster.backup.restore.whole_restore import Order, Report
 from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.members.enrolment import enrol_founder
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
-from quorepo.rpc.cli.cluster.takeover_dialog import lost_line, next_steps
+from quorepo.rpc.cli.cluster.takeover_dialog import laxer_lines, lost_line, next_steps
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import (
     EXIT_REFUSED,
@@ -35,6 +35,7 @@ from quorepo.rpc.cli.common.moments import typed_at
 from quorepo.rpc.cli.common.output import emit_done, note, say
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.config.node_config import NodeConfig, load_config
+from quorepo.rpc.config.shared_keys import safeguards_of
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed_issuer
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.rpc.node.requirements import check_machine
@@ -54,6 +55,7 @@ class RestoreOptions:
     timeline: int | None = None
     allow_partial: bool = False
     allow_unread_revocations: bool = False
+    allow_laxer_settings: bool = False
 
 
 def restore_cluster(
@@ -144,8 +146,10 @@ def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = Fa
         say=note,
         limits=node.limits,
         reserve_bytes=node.storage.reserve_bytes,
+        safeguards=safeguards_of(node),
         allow_partial=options.allow_partial,
         allow_unread_revocations=options.allow_unread_revocations or is_rehearsal,
+        allow_laxer_settings=options.allow_laxer_settings or is_rehearsal,
     )
 
 
@@ -216,6 +220,7 @@ def _summary(report: Report) -> Iterator[str]:
     yield from _some([f"revoked since: {text}" for text in report["revoked"]])
     # An older release may have begun this restore, and written its report.
     yield from _some([f"NOT APPLIED: {text}" for text in report.get("unread_revocations", ())])
+    yield from laxer_lines(report)
     if restricted := report.get("restricted"):
         kept = "withdrawn since: {path} gets the grant {role} for {subject}; it was at {last_path}"
         yield from _some([kept.format_map(one) for one in restricted])

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, located
+from quorepo.rpc.cli.cluster.takeover_dialog import allow_laxer_option
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 from quorepo.rpc.cli.common.output import warn
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="In a full restore, continue without the revocations that a newer release wrote.",
 )
+@allow_laxer_option
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
@@ -58,6 +60,7 @@ def command(
     config: str | None,
     allow_partial: bool,
     allow_unread_revocations: bool,
+    allow_laxer_settings: bool,
     dry_run: bool,
     yes: bool,
     settings: Settings,
@@ -81,6 +84,11 @@ def command(
       quorepo restore --at '2h ago' --repository team/app --as team/app-old
       quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
     """
+    allowed = {
+        "allow_partial": allow_partial,
+        "allow_unread_revocations": allow_unread_revocations,
+        "allow_laxer_settings": allow_laxer_settings,
+    }
     if repository is None and below is None:
         require_linux("a restore without --repository or --below")
         from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_cluster
@@ -88,12 +96,11 @@ def command(
         if new_path is not None:
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
         source = located(source, config, settings) if config else source
-        choice = RestoreOptions(source, at, timeline, allow_partial, allow_unread_revocations)
+        choice = RestoreOptions(source, at, timeline, **allowed)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
         return
-    if allow_partial or allow_unread_revocations:
-        option = "--allow-partial" if allow_partial else "--allow-unread-revocations"
-        raise click.UsageError(f"{option} is only for a full restore.")
+    if given := [name.replace("_", "-") for name, is_set in allowed.items() if is_set]:
+        raise click.UsageError(f"--{given[0]} is only for a full restore.")
 
     if repository is not None and below is not None:
         raise click.UsageError("--repository and --below are mutually exclusive.")

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 
-from quorepo.cluster.members.safeguards import read_safeguards, strictest
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.cluster.members.safeguards import config_values, read_safeguards, strictest
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.config.shared_keys import safeguards_of
 from quorepo.rpc.edge.background import BackgroundJob
@@ -71,7 +70,7 @@ class MemberSettings:
         if wanted == self._in_force:
             return
 
-        before, after = _values(self._in_force), _values(wanted)
+        before, after = config_values(self._in_force), config_values(wanted)
         for key, value in after.items():
             section, name = key.split(".")
             vars(getattr(self.config, section))[name] = value
@@ -80,17 +79,3 @@ class MemberSettings:
 
         keys = ",".join(key for key in after if after[key] != before[key])
         log.info("following the strictest settings of the members", extra=fields(changed=keys))
-
-
-def _values(safeguards: Safeguards) -> dict[str, object]:
-    """Returns the safeguards as values of the configuration, by key."""
-    history_s = safeguards.history_retention_s
-    return {
-        "git.hidden_refs": tuple(safeguards.hidden_refs),
-        "storage.sweep": not safeguards.never_sweeps,
-        "storage.prune": not safeguards.never_prunes,
-        "storage.retired_retention_s": safeguards.retired_retention_s,
-        "storage.undelete_retention_s": safeguards.undelete_retention_s,
-        "storage.prune_grace_s": safeguards.prune_grace_s,
-        "storage.history_retention_s": 0.0 if history_s == math.inf else history_s,
-    }

@@ -12,7 +12,8 @@ from support.grpc_api import serving_api
 
 import quorepo
 from quorepo.cluster.members.safeguards import FILE_NAME
-from quorepo.internal.v1.core_pb2 import MemberSafeguards, Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
+from quorepo.internal.v1.core_pb2 import MemberSafeguards
 from quorepo.rpc.edge.reads import member_settings
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import Unavailable

@@ -70,11 +70,11 @@ class ArchivedGroup(Machine):
         stamp = Stamp(last.index, last.time_ms, self.log.now_ms)
         self.archived.archive.create(self.archived.receipt_name(stamp))
 
-    def write_base(self, parts_max=1000):
+    def write_base(self, parts_max=1000, safeguards=None):
         with tempfile.TemporaryDirectory(dir=self.folder) as scratch:
             state = Path(scratch) / "state.sqlite3"
             self.connection.execute("VACUUM INTO ?", (str(state),))
-            return write_base(self.archived, state, self.places, parts_max)
+            return write_base(self.archived, state, self.places, parts_max, None, safeguards)
 
     def rebuilt(self, moment=LATEST):
         return contextlib.closing(rebuild(self.archived, self.folder / "rebuilt", moment))

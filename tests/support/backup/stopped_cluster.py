@@ -26,6 +26,8 @@ from quorepo.cluster.tier.tier_config import TierSection
 from quorepo.internal.v1 import access_pb2, archive_pb2, log_pb2
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.sections import StorageSection
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits
 from support.state.state_log import REPOSITORY, START_MS, Log, transaction, update
@@ -80,6 +82,7 @@ class StoppedCluster:
         node = mock.Mock(limits=StorageLimits(), backup=backup, tier=TierSection())
         node.node.data_dir = self.folder / path.stem
         node.advertise.peer_address = path.stem
+        node.git, node.storage = GitSection(), StorageSection()
         node.cluster.marker = None
         return node
 

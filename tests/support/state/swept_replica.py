@@ -22,7 +22,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.tombstone_watch import TombstoneWatch
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state.state_log import Log
 

@@ -64,7 +64,7 @@ def fill_work_tables(demo, folder):
 def test_the_rehearsal(tmp_path):
     archive = tmp_path / "archive"
     backup = ["--set", f'backup.url="{archive.as_uri()}"']
-    with Demo(tmp_path / "old", *backup, nodes=1) as old:
+    with Demo(tmp_path / "old", *backup, '--set=git.hidden_refs=["refs/a"]', nodes=1) as old:
         push_app(old, tmp_path / "work")
         lfs_at(old, "n1", PATH).upload(b"content")
         assert lock(old, "n1") == 201
@@ -76,6 +76,8 @@ def test_the_rehearsal(tmp_path):
         old.cli("user", "disable", gone.user)
         old.cli("backup", "now")
     before, restore = contents(archive), ["--restore-from", str(archive), "--at", moment]
+
+    assert 'hidden_refs = ["refs/a"]' in NewNode(tmp_path / "lax", archive).refusal("--yes")
 
     port = ["--base-port", str(free_base_port(3))]
     fencing = [*QUOREPO, "demo", "--ephemeral", *port, *restore, *backup]

@@ -1,7 +1,8 @@
 """What a core learns, remembers and forgets of its members' hidden refs and retentions."""
 
 from quorepo.cluster.members.safeguards import FILE_NAME, SafeguardWatch, read_safeguards
-from quorepo.internal.v1.core_pb2 import CoreStatus, Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
+from quorepo.internal.v1.core_pb2 import CoreStatus
 
 STRICT = Safeguards(hidden_refs=["refs/internal"], retired_retention_s=365)
 LAX = Safeguards(retired_retention_s=14)

@@ -38,7 +38,7 @@ from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import log_pb2
-from quorepo.internal.v1.core_pb2 import Safeguards
+from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import DamagedState
 

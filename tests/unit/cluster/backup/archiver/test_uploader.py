@@ -37,7 +37,7 @@ from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.repair.record import DamageRecord, save_record
 from quorepo.cluster.state.sums.head import Trust
-from quorepo.internal.v1 import archiver_pb2, log_pb2
+from quorepo.internal.v1 import archiver_pb2, core_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
 
@@ -437,3 +437,20 @@ def test_an_accepted_state_gets_one_new_base_once_it_is_confirmed(node, log, mon
         counts.append(len(log.bases()))
 
     assert counts == [1, 2, 2]
+
+
+def test_a_base_records_each_change_of_the_members_safeguards(node, log, monkeypatch):
+    monkeypatch.setattr(led_group, "GROUP_DIRECTORY", log.group)
+    led = node.lead()
+
+    def recorded_with(*prefixes, incomplete=False):
+        members = {prefix: {"hidden_refs": [prefix]} for prefix in prefixes}
+        known = {"members": members, "incomplete": incomplete}
+        node.status = lambda: core_pb2.CoreStatus(safeguards=known)
+        node.push()
+        node.tick(led)
+        return ["+".join(log.base(one).safeguards.hidden_refs) for one in log.bases()]
+
+    assert recorded_with("a", "b") == recorded_with("b", "a") == ["a+b"]
+    assert recorded_with("a", incomplete=True) == ["a+b"]
+    assert recorded_with("a") == ["a+b", "a"]

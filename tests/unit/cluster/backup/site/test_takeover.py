@@ -21,6 +21,7 @@ from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.backup.site import old_site
 from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.disk.identity import NodeIdentity
+from quorepo.cluster.members import safeguards
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
@@ -32,8 +33,12 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.internal.v1.archive_pb2 import Safeguards
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.sections import StorageSection
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import store_lfs_files
@@ -277,11 +282,12 @@ def recover_command(lost, monkeypatch):
     lost.push("a")
     node = mock.Mock(limits=StorageLimits(), backup=BackupSection(url=lost.root.as_uri()))
     node.node.data_dir, node.advertise.peer_address = lost.survivor(), "elsewhere"
+    node.git, node.storage = GitSection(), StorageSection()
     node.cluster.marker = None
     monkeypatch.setattr(node_config, "load_config", lambda path: node)
     monkeypatch.setattr(node_config, "load_peer_credentials", lambda node: None)
 
-    def run(leaders):
+    def run(leaders, *more):
         def status(peer, *_):
             if (leader := leaders.get(peer[1])) is None:
                 raise grpc.RpcError
@@ -290,7 +296,7 @@ def recover_command(lost, monkeypatch):
 
         clients = mock.AsyncMock(**{"status.side_effect": status})
         monkeypatch.setattr(old_site, "PeerClients", lambda credentials: clients)
-        options = ["--config", __file__, "--force", "--cluster-name=tested"]
+        options = ["--config", __file__, "--force", "--cluster-name=tested", *more]
         return CliRunner().invoke(root, ["cluster", "recover", *options])
 
     return run
@@ -301,6 +307,25 @@ def test_a_copy_of_a_disk_does_not_supersede_a_cluster_that_works(recover_comman
         assert "still works" in recover_command(leaders).stderr
     assert timeline_numbers(archive) == [1]
     assert recover_command({"there": "n1"}).exit_code == 0  # it remembers the stopped survivor
+
+
+@pytest.mark.parametrize("source", ["disk", "archive"])
+def test_a_survivor_with_laxer_settings_is_refused(recover_command, lost, archive, source):
+    disk = node_config.load_config(None).node.data_dir
+    if source == "disk":
+        (disk / safeguards.FILE_NAME).write_text('{"members": {"n9": {"hiddenRefs": ["refs/a"]}}}')
+    else:
+        lost.directory.write_base(safeguards=Safeguards(hidden_refs=["refs/a"]))
+    line = 'in [git]: hidden_refs = ["refs/a"]'
+    take_over = ["cluster", "take-over", "--config", __file__]
+
+    for refused in (recover_command({}), CliRunner().invoke(root, [*take_over, "--yes"])):
+        assert refused.exit_code == EXIT_REFUSED
+        assert line in refused.stderr
+    assert line in CliRunner().invoke(root, [*take_over, "--dry-run"]).stdout
+    assert timeline_numbers(archive) == [1]
+
+    assert recover_command({}, "--allow-laxer-settings").exit_code == 0
 
 
 def test_a_failure_after_the_claim_does_not_say_that_nothing_changed(recover_command):
