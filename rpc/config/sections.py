@@ -82,7 +82,7 @@ class AuthSection(Section):
 
     tokens_file: ReloadedPath = Field(
         description="TOML file, outside data_dir, mode 0600, of lines "
-        '`user = { role = "read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with '
+        '`user = { role = "none|read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with '
         '`ssh_keys = ["ssh-ed25519 …"]` as well as or instead of the digest, or `user = "token"` '
         "for an admin with a plain-text token. A change takes effect within a second."
     )

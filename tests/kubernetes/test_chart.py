@@ -376,7 +376,7 @@ def test_a_node_takes_the_secrets_and_gets_no_token(offline, tmp_path):
     load_users(tmp_path / "tokens")
     assert tomllib.loads(made["tokens"].decode()) == {
         "admin": {"role": "admin", "sha256": hashlib.sha256(made["admin-token"]).hexdigest()},
-        "prometheus": {"role": "read", "sha256": hashlib.sha256(made["metrics-token"]).hexdigest()},
+        "prometheus": {"role": "none", "sha256": hashlib.sha256(made["metrics-token"]).hexdigest()},
     }
     volumes = only(objects, "StatefulSet")["spec"]["template"]["spec"]["volumes"]
     (mounted,) = (one["secret"] for one in volumes if "secret" in one)

@@ -133,5 +133,5 @@ def _is_sealed_for(
         return is_sealed(directory, resource)
     except DamagedState:
         if identity.meets_seals and action == "read" and resource == EVERYTHING:
-            return False  # a user of the file still gets status and metrics
+            return False  # a user of the file still gets the status
         raise

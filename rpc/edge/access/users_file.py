@@ -27,7 +27,7 @@ from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.common.public_keys import CERTIFICATE, holds_public_key, openssh_line
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.background import BackgroundJob
-from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
+from quorepo.rpc.edge.request.rights import NAME, ROLES, Identity, Proof, Role
 from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.external_calls import call_external
@@ -35,7 +35,6 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
 _SHA256_HEX = re.compile(r"[0-9a-f]{64}")
 _RSA_BITS_MIN = 2048
@@ -217,9 +216,9 @@ def _check(user: str, value: object) -> list[bytes]:
     """Validates a user's entry, and returns its SSH keys. Raises ValueError."""
     if isinstance(value, dict):
         known = value.keys() <= {"sha256", "role", "ssh_keys"} and len(value) > 1
-        if not known or value.get("role") not in _ROLES:
+        if not known or value.get("role") not in ROLES:
             raise ValueError(
-                f"{user!r} needs a `role` of {', '.join(_ROLES)}, and `sha256`, `ssh_keys` or both"
+                f"{user!r} needs a `role` of {', '.join(ROLES)}, and `sha256`, `ssh_keys` or both"
             )
         digest, keys = value.get("sha256", "0" * 64), value.get("ssh_keys", [])
         if not isinstance(digest, str) or not _SHA256_HEX.fullmatch(digest):

@@ -34,7 +34,6 @@ from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.http_keys import ANSWERED_READ, RECORD
-from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.processes.linux_constants import TCP_USER_TIMEOUT
@@ -248,7 +247,7 @@ def metrics_application(
             try:
                 header = request.headers.get("Authorization")
                 identity = await logins.by_header(header)
-                guard.require(identity, "read", EVERYTHING)
+                guard.require_metrics(identity)
             except QuorepoError as error:
                 if isinstance(error, Unauthenticated):
                     refused_logins.report_error(

@@ -5,9 +5,11 @@ from support.access import add_user, create, delete, grant, mint, rename, unique
 from support.api.api_calls import METHODS
 from support.api.api_methods import good, reads
 from support.api.api_writes import call_any, good_writes
+from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Refused
 
+from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.v1 import ref_pb2, repository_pb2, rule_pb2
 
 FILTERED = {
@@ -40,7 +42,11 @@ def tokens(api, tmp_path_factory):
     delete(api, "team/deleted")
     shut_out = add_user(api, "read", "team/")
     grant(api, shut_out.user, "none", "team/app")
+    scraper = "token-of-a-scraper"
+    users = {"admin": TOKEN, "prometheus": TokenDigest.of(scraper, "none")}
+    api.under_test.edge.users_file.users = FileUsers(users)
     return {
+        "scraper": scraper,
         "outsider": add_user(api).token,
         "another's token": mint(api, "team/app2", write=True),
         "shut out": shut_out.token,
@@ -91,7 +97,7 @@ def is_refusal(method, told):
 def test_a_method_serves_only_callers_with_the_right(api, tokens, method):
     told = {who: answer(api, method, "team/app", token) for who, token in tokens.items()}
     if method.name in FILTERED:
-        assert told["outsider"] == b""
+        assert told["outsider"] == told["scraper"] == b""
         return
     allowed = {"writer"} if method.name in WRITING else set()
     if method.name in READING:

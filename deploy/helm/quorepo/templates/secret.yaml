@@ -10,7 +10,7 @@
 {{- $admin := randAlphaNum 40 }}
 {{- $metrics := randAlphaNum 40 }}
 {{- $user := "%s = { role = %q, sha256 = %q }\n" }}
-{{- $tokens := print (printf $user "admin" "admin" (sha256sum $admin)) (printf $user "prometheus" "read" (sha256sum $metrics)) }}
+{{- $tokens := print (printf $user "admin" "admin" (sha256sum $admin)) (printf $user "prometheus" "none" (sha256sum $metrics)) }}
 {{- $data = dict "bootstrap-secret" (print "quorepo-bootstrap-2:" $bootstrap | b64enc) "admin-token" (b64enc $admin) "metrics-token" (b64enc $metrics) "tokens" (b64enc $tokens) }}
 {{- end }}
 apiVersion: v1

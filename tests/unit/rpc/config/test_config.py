@@ -272,7 +272,7 @@ def test_tokens_may_be_digests_with_a_role(tmp_path: Path) -> None:
                 server.do(require(action))
     for content, expected in [
         (f'a = {{ sha256 = "{digest}" }}\n', "`sha256`, `ssh_keys` or both"),
-        (f'a = {{ sha256 = "{digest}", role = "root" }}\n', "of read, write, admin"),
+        (f'a = {{ sha256 = "{digest}", role = "root" }}\n', "of none, read, write, admin"),
         ('a = { sha256 = "00", role = "read" }\n', "64 lowercase hex digits"),
         ('a = "secret-of-the-bot-and-more"\nb = "secret-of-the-bot-and-more"\n', "same token"),
     ]:
