@@ -8,6 +8,7 @@ import time
 from types import SimpleNamespace
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.members import safeguards
 from quorepo.cluster.raft.interface import Entry
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs import pack_set
@@ -27,6 +28,7 @@ class CountedCore(FakeCore):
 
     def __init__(self, data_dir, changes):
         super().__init__(data_dir)
+        (data_dir / safeguards.FILE_NAME).write_text("{}")  # else each request looks for it
         self._changes = changes
         self._actions = {group: DiskActions(layout) for group, layout in self._layouts.items()}
 
