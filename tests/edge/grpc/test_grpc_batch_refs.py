@@ -10,6 +10,7 @@ from google.rpc import error_details_pb2
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api
 
+from quorepo.rpc.edge.writes import entry_sharing
 from quorepo.v1 import errors_pb2, ref_pb2
 
 
@@ -77,7 +78,9 @@ def test_a_repeated_batch_gets_its_first_answers(api: Api, pushed: str, work: Wo
     assert list(batch(api, *requests)) == list(batch(api, *requests))
 
 
-def test_an_unknown_outcome_is_one_item_s(api: Api, pushed: str, work: WorkTree) -> None:
+def test_an_unknown_outcome_is_one_item_s(api, pushed, work, monkeypatch):
+    # After a shared entry's unknown outcome, the node itself retries each item.
+    monkeypatch.setattr(entry_sharing, "_REFS_MAX", 0)
     api.under_test.core.answers_lost = 1
     requests = [one(pushed, f"refs/heads/u{number}", work.head()) for number in range(3)]
     items = batch(api, *requests)

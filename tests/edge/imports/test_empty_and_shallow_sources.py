@@ -39,7 +39,7 @@ def test_an_empty_source_gives_its_default_branch_and_object_format(
     request = PB.GetOperationRequest(name=f"n1/00000000/{done.request_id}")
     found = api.call(api.imports.GetOperation, request).operation
     assert (found.state, found.path) == (STATES.STATE_DONE, f"{path}-moved")
-    assert begin(api, path, source.url("x"), done.request_id).revision == done.revision
+    assert begin(api, path, source.url("empty.git"), done.request_id).revision == done.revision
 
 
 def test_an_empty_source_that_names_no_branch_leaves_head_to_the_first_push(
