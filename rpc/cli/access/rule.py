@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import shlex
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,7 +15,7 @@ from quorepo.rpc.cli.access.reports import emit_change
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.failures import ReadCommand
+from quorepo.rpc.cli.common.failures import Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit, note, print_table
 from quorepo.rpc.cli.common.unit_options import Size
@@ -139,11 +141,18 @@ def set_(
       quorepo access rule set agents/ '*' --max-total-bytes 50GB --max-repositories 1000
       quorepo access rule set tenants/ '*' --no-callbacks --no-webhooks --no-mirrors
     """
+    from quorepo.errors import ApiError
+
     given |= {key: given[key] or 0 for key in _NUMBERS}
     with api_client(settings) as client:
-        change = client.rules.set(
-            path, ref_pattern, replace=replace, request_id=request_id, **given
-        )
+        try:
+            change = client.rules.set(
+                path, ref_pattern, replace=replace, request_id=request_id, **given
+            )
+        except ApiError as error:
+            if "omitted" not in error.metadata:
+                raise
+            raise _omission(path, ref_pattern, error.metadata["omitted"]) from error
     document = _with_lists({"path": path, "ref_pattern": ref_pattern, **given})
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
@@ -223,6 +232,19 @@ def keys(repository: str, settings: Settings) -> None:
     emit({"public_keys": [*found]}, settings.output, lambda: click.echo(text, nl=False))
     if not found:
         note("this node has no key; an operator sets git.signing_key_file")
+
+
+def _omission(path: str, ref_pattern: str, omitted: str) -> Failure:
+    """Returns the failure of a `set` that omits restrictions, which `omitted` has as JSON."""
+    try:
+        options = shlex.join(_options(defaultdict(list, json.loads(omitted))))
+    except json.JSONDecodeError:  # an error's metadata is cut to a limit
+        options = f"the options that `quorepo access rule list {shlex.quote(path)}` shows"
+    return Failure(
+        f"rule {ref_pattern!r} on {path!r} has restrictions that this command omits",
+        unchanged=True,
+        next_step=f"keep them with {options}, or drop them with --replace",
+    )
 
 
 def _with_lists(given: dict[str, Any]) -> dict[str, Any]:

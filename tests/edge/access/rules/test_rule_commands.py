@@ -119,6 +119,14 @@ def test_a_name_that_stands_for_nobody_gets_a_warning(api, admin, team, app, use
         assert repr(name) in warning
 
 
+def test_a_refusal_never_shows_only_some_of_the_omitted_options(api, admin, team, tmp_path):
+    admin.rules.set(team, "*", protected_files=[f"/folder-{n}/" for n in range(99)])
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    refusal = run("access", "rule", "set", team, "*", "--no-force", QUOREPO_TOKEN=TOKEN).stderr
+    assert f"quorepo access rule list {team}" in refusal
+    assert "folder-1" not in refusal
+
+
 def test_the_commands(api, admin, team, tmp_path):
     def run(*arguments, code=0):
         command = runner(tmp_path, api.under_test.edge.config.listen.grpc)
@@ -134,7 +142,9 @@ def test_the_commands(api, admin, team, tmp_path):
     others = [False, False, False, False, "admin", "/", False, False, [], []]
     assert list(listed.values()) == [*given, *others]
     refusal = " ".join(run("set", team, "main", "--no-delete", code=1).split())
-    assert "no_force" in refusal
+    omitted = "--no-force --pusher @a --pusher 'b:*' --max-file-bytes 1 --max-push-bytes 2"
+    assert f"keep them with {omitted} --max-repository-bytes 3, or" in refusal
+    assert "no_force" not in refusal
     assert "--replace" in refusal
     run("set", team, "main", "--no-delete", "--replace")
     assert [word for word in run("list", team).split() if "--no" in word] == ["--no-delete"]
