@@ -11,7 +11,7 @@ import click
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
 from quorepo.rpc.cli.common.options import config_option, output_option
-from quorepo.rpc.cli.common.output import emit, print_json, print_table, print_yaml
+from quorepo.rpc.cli.common.output import emit, note, print_json, print_table, print_yaml
 from quorepo.storage.certainty import NOTHING_CHANGED
 
 
@@ -135,6 +135,11 @@ def _problems_and_warnings(config: str, files: bool) -> tuple[list[str], list[st
     except ConfigError as error:
         first, *rest = str(error).splitlines()
         return [line.strip() for line in rest] or [first], []
+    backup = loaded.backup
+    if backup.url and not (backup.key_file or backup.allow_unencrypted):
+        # No warning, which --strict would count: a cluster that has an archive needs neither.
+        note("a cluster's first archive needs backup.key_file, or backup.allow_unencrypted = true")
+
     if not files:
         return [], []
     from quorepo.rpc.node.file_checks import certificate_warnings, file_problems, file_warnings

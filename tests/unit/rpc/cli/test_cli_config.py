@@ -101,6 +101,16 @@ def test_validate_tells_every_reason_and_has_an_exit_code(run: Run, config: Path
     assert "cannot read" in absent.stdout
 
 
+def test_validate_says_that_a_first_archive_needs_a_key(run: Run, config: Path) -> None:
+    def says_so(allowed: str) -> bool:
+        backup = {"QUOREPO_BACKUP__URL": "file:///a", "QUOREPO_BACKUP__ALLOW_UNENCRYPTED": allowed}
+        result = run("config", "validate", "--config", str(config), **backup)
+        assert result.exit_code == 0
+        return "first archive needs backup.key_file" in result.stderr
+
+    assert (says_so("false"), says_so("true")) == (True, False)
+
+
 def test_the_key_that_ssh_derives_from_is_checked(run: Run, config: Path) -> None:
     key = config.parent / "later.key"
     arguments = ("config", "validate", "--config", str(config), "--files")
