@@ -10,7 +10,7 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.commit_options import author_option
+from quorepo.rpc.cli.common.commit_options import author_option, missing_lfs_option
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import (
@@ -89,6 +89,7 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
     is_flag=True,
     help="Follow .gitattributes as git add does: line endings, encoding and Git LFS.",
 )
+@missing_lfs_option
 @click.option("--expect", metavar="OID", help="Fail unless the branch is at this commit.")
 @request_id_option
 @common_options
@@ -102,6 +103,7 @@ def put(
     executable: bool,
     mode: str | None,
     apply_attributes: bool,
+    allow_missing_lfs: bool,
     expect: str | None,
     request_id: str | None,
     settings: Settings,
@@ -134,6 +136,7 @@ def put(
             author=author,
             expected_oid=expect,
             apply_attributes=apply_attributes,
+            allow_missing_lfs=allow_missing_lfs,
             request_id=request_id,
         )
 

@@ -12,7 +12,12 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.commit_options import Source, accept_option, from_option
+from quorepo.rpc.cli.common.commit_options import (
+    Source,
+    accept_option,
+    from_option,
+    missing_lfs_option,
+)
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure, ReadCommand
@@ -130,6 +135,7 @@ def update(
 @click.option("--create", is_flag=True, help="The ref must not exist.")
 @click.option("--force", is_flag=True, help="Ignore the ref's current value.")
 @accept_option
+@missing_lfs_option
 @request_id_option
 @common_options
 def fetch(
@@ -140,6 +146,7 @@ def fetch(
     create: bool,
     force: bool,
     accept_protected_files: bool,
+    allow_missing_lfs: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -163,6 +170,7 @@ def fetch(
             expected_oid="" if create else expect,
             force=force,
             accept_protected_files=accept_protected_files,
+            allow_missing_lfs=allow_missing_lfs,
             request_id=request_id,
         )
     document = {"name": name, "oid": result.oid, "revision": str(result.revision)}

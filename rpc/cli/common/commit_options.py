@@ -38,7 +38,13 @@ def from_option(*, needs_path: bool) -> Callable[[Callable[..., Any]], Callable[
 accept_option = click.option(
     "--accept-protected-files",
     is_flag=True,
-    help="As a file editor, take another repository's changes of protected files.",
+    help="As a file editor, take changes of protected files from another repository or an "
+    "unprotected ref.",
+)
+missing_lfs_option = click.option(
+    "--allow-missing-lfs",
+    is_flag=True,
+    help="Accept Git LFS pointers, whose files follow later or are lost.",
 )
 
 

@@ -191,8 +191,8 @@ def who_can_edit(rule: RefRule) -> str:
     """Returns the end of a refusal that names the way to change a rule's protected files."""
     if rule.needs_acceptance:
         return (
-            ": the call takes commits from another repository; review their changes of protected "
-            "files, and then repeat it with --accept-protected-files"
+            ": the call takes commits from another repository or an unprotected ref; review their "
+            "changes of protected files, and then repeat it with --accept-protected-files"
         )
     if not rule.shown_editors:
         return ": only the rule's file editors can change it; an admin adds one with --file-editor"

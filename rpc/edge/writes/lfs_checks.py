@@ -56,8 +56,13 @@ FILES_LEFT_BEHIND = (
 )
 ALLOW_MISSING = "allow-missing-lfs"  # a push option
 _ABSENT = (
-    "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "
-    f"then push again; if they follow later or are lost, push with `-o {ALLOW_MISSING}`"
+    "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH` (if your "
+    "clone lacks them, after `git lfs fetch --all OLD_REMOTE`), then push again; if they follow "
+    f"later or are lost, push with `-o {ALLOW_MISSING}`"
+)
+_ABSENT_IN_CALL = (
+    "LFS files are missing here: {}; upload them first; if they follow later or are lost, repeat "
+    f"with --{ALLOW_MISSING} (allow_missing_lfs in the API), which needs level 17"
 )
 _NOT_IN_BUNDLE = (
     "a bundle holds no LFS files, but this one points to some: {}; repeat with "
@@ -133,13 +138,14 @@ class LfsChecker:
 
         needs_files = (had_files or verified.needs_lfs_files) and not allows_missing
         if needs_files or (had_files and self._withholds(ctx, view)):
-            words = _NOT_IN_BUNDLE if is_bundle else _ABSENT
+            is_call = verified.missing_lfs_option != "absent"
+            words = _NOT_IN_BUNDLE if is_bundle else _ABSENT_IN_CALL if is_call else _ABSENT
             missing = functools.partial(self._missing, ctx, verified, new, words, allows_missing)
 
             async def check_files(left: Sequence[RefChange]) -> list[str]:
                 reasons = await self._reasons(view, missing, left)
-                if any(reasons) and not (had_files or is_bundle):  # as after `git push --mirror`
-                    ctx.warn(FILES_LEFT_BEHIND)
+                if any(reasons) and not (had_files or is_bundle or is_call):
+                    ctx.warn(FILES_LEFT_BEHIND)  # as after `git push --mirror`
                 return reasons
 
             checks.append(("lfs_missing", check_files))

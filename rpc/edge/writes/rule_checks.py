@@ -19,14 +19,20 @@ from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
-from quorepo.rpc.edge.access.ref_rules import RefRule, pusher_names, who_can_edit, who_can_push
+from quorepo.rpc.edge.access.ref_rules import (
+    RefRule,
+    for_unreviewed,
+    pusher_names,
+    who_can_edit,
+    who_can_push,
+)
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge
-from quorepo.rpc.edge.writes.new_history import find_faults
+from quorepo.rpc.edge.writes.new_history import Find, find_faults
 from quorepo.rpc.edge.writes.rule_history import held_under
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, Cause, SpaceRequest
 from quorepo.storage.disk.layout import new_repository_id
@@ -283,11 +289,14 @@ class RuleChecks:
         is_new: bool = False,
         is_restore: bool = False,
         largest_file_bytes: int | None = None,
+        taken: Sequence[bytes] = (),
     ) -> dict[bytes, str]:
         """Checks ancestry, files and signatures. `is_new`: no ref of `view` is accepted yet.
 
         `is_restore`: a value that a ref held under a signature rule needs no signatures.
         `largest_file_bytes`: if known, it spares the search for files over a limit that it meets.
+        `taken`: the commits from which the server has made the new values. If they bring a change
+        of a protected file that none of a rule's refs has, the caller counts as no editor.
 
         Raises: Unavailable, LimitExceeded, as workers do.
         """
@@ -306,6 +315,8 @@ class RuleChecks:
                 )
             if not rule.may_edit:
                 await self._check_files(rule, changes, before)
+            elif rule.protected_files and await self._bring_changes(taken, rule, changes, before):
+                await self._check_files(for_unreviewed(rule), changes, before)
             if rule.require_signatures and changes:
                 trusted = [other for other in self._rules if other.satisfies(rule)]
                 held: set[bytes] = set()
@@ -347,6 +358,28 @@ class RuleChecks:
         find = partial(self._changed_files, default_branch, default_tip)
         await self._check_history(rule, [rule], changes, view, "files", find)
 
+    async def _bring_changes(
+        self,
+        taken: Sequence[bytes],
+        rule: RefRule,
+        changes: Sequence[RefChange],
+        view: RepositoryView | None,
+    ) -> bool:
+        """Returns whether `taken` reach a commit that changes a protected file, and that none of
+        the rule's refs has. Anybody may have written such a commit."""
+        changes = [change for change in changes if self._needs_walk(change)]
+        olds = {change.expected for change in changes}
+        moves = [RefMove(b"", oid, is_default_branch=False) for oid in taken if oid not in olds]
+        if not (changes and moves):
+            return False
+
+        async def find(accepted: list[bytes], commits_max: int) -> list[FileChange | None]:
+            patterns = rule.protected_files
+            job = FindProtectedChanges(self._packs, moves, accepted, patterns, commits_max)
+            return await self._run(job)
+
+        return any(await self._find_beyond([rule], changes, view, find))
+
     def _may_be_rebased(self, name: bytes) -> bool:
         """Returns whether a ref may drop a change in favour of the default branch's version.
 
@@ -373,6 +406,19 @@ class RuleChecks:
         if not changes:
             return
 
+        faults = await self._find_beyond(trusted, changes, view, partial(find, rule, changes))
+        for change, fault in zip(changes, faults, strict=True):
+            if fault:
+                self._refuse(change, rule, check, fault.what, fault.advice)
+
+    async def _find_beyond(
+        self,
+        trusted: Sequence[RefRule],
+        changes: Sequence[RefChange],
+        view: RepositoryView | None,
+        find: Find[_T],
+    ) -> list[_T]:
+        """Returns the faults that `find` reports beyond the refs under the `trusted` rules."""
         refs, head = (view.refs, view.head) if view else ({}, b"")
 
         # New commits usually build on their ref's old value or on the default branch. Those are
@@ -384,10 +430,7 @@ class RuleChecks:
         async def all_accepted() -> set[bytes]:
             return await self._checker.states.in_thread(lambda: _tips_under(trusted, refs))
 
-        faults = await find_faults(partial(find, rule, changes), near, all_accepted, len(refs))
-        for change, fault in zip(changes, faults, strict=True):
-            if fault:
-                self._refuse(change, rule, check, fault.what, fault.advice)
+        return await find_faults(find, near, all_accepted, len(refs))
 
     def _needs_walk(self, change: RefChange) -> bool:
         """Returns whether a change may add commits to its ref, and is not refused yet."""

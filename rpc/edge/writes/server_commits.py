@@ -40,7 +40,7 @@ from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.transactions import Transactions
-from quorepo.rpc.edge.writes.verification import Target, Verified
+from quorepo.rpc.edge.writes.verification import MissingLfsOption, Target, Verified, pack_addition
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.history.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
@@ -61,6 +61,7 @@ from quorepo.storage.operations.operation_jobs import (
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.worker_pool import WorkerPool
 
+_ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
 _MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _MADE_AT_ONCE_ACTIONS_MAX = 100
@@ -77,7 +78,20 @@ class Built:
     expected: bytes | None  # None: the ref must not exist
     answer: Answer
     packs: Sequence[log_pb2.PackAddition] = ()
-    is_unreviewed: bool = False  # see `Verified`
+    # These are as in `Verified`.
+    is_unreviewed: bool = False
+    taken: Sequence[bytes] = ()
+    needs_lfs_files: bool = False
+    missing_lfs_option: MissingLfsOption = "absent"
+
+    @classmethod
+    def of(cls, made: Made, expected: bytes | None, taken: Sequence[bytes] = ()) -> Built:
+        """Returns the change of a ref to an operation's result."""
+        packs = [pack_addition(made.pack)] if made.pack else []
+        has_pointers = bool(made.pack and made.pack.has_lfs_pointers)
+        return cls(
+            made.oid, expected, made.answer, packs, taken=taken, needs_lfs_files=has_pointers
+        )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -329,10 +343,18 @@ class Operations:
                 "objects were pruned concurrently", next_step="retry with the same request id"
             )
 
-        target = Target(view.path, view, view.object_format)
+        can_override = self._directory.level >= _ALLOW_MISSING_LEVEL
+        verified = Verified(
+            Target(view.path, view, view.object_format),
+            built.packs,
+            is_unreviewed=built.is_unreviewed,
+            taken=built.taken,
+            needs_lfs_files=built.needs_lfs_files and can_override,
+            missing_lfs_option=built.missing_lfs_option,
+        )
         with Phase("commit", self._metrics.operation_phase("commit")):
             return await self._transactions.commit(
-                Verified(target, built.packs, is_unreviewed=built.is_unreviewed),
+                verified,
                 [change],
                 atomic=True,
                 origin=step,

@@ -295,6 +295,7 @@ class Gate:
                     new_packs,
                     is_restore=verified.is_restore,
                     largest_file_bytes=verified.largest_file_bytes,
+                    taken=verified.taken,
                 )
 
                 now = dataclasses.replace(verified.target, view=view)
@@ -304,7 +305,7 @@ class Gate:
                         dataclasses.replace(verified, target=now),
                         _not_refused(to_walk, refused),
                         new_packs,
-                        allows_missing=ALLOW_MISSING in proposal.push_options,
+                        allows_missing=_allows_missing_lfs(proposal),
                         is_bundle=bool(proposal.final_path),  # no other import gets here
                     )
 
@@ -478,6 +479,10 @@ def _packs_beyond(view: RepositoryView | None, proposal: Proposal) -> list[log_p
         stored = view.pack_digests if view else ()
         packs += [pack for pack in proposal.verified.packs if pack.digest not in stored]
     return packs
+
+
+def _allows_missing_lfs(proposal: Proposal) -> bool:
+    return ALLOW_MISSING in proposal.push_options or proposal.verified.missing_lfs_option == "set"
 
 
 def _not_refused(changes: Sequence[RefChange], refused: Mapping[bytes, str]) -> list[RefChange]:

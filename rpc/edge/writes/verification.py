@@ -11,6 +11,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Literal
 
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.internal.v1 import log_pb2
@@ -40,6 +41,8 @@ _NEAR_REFS_MAX = 4  # of a push to a fork, whose trees are searched first
 _SHARED_PUSHES_MAX = 32  # in one job
 _SHARED_TIPS_MAX = 100  # of a push that shares a job
 _SHARED_TIMEOUT_S = 5.0  # after that each push gets a job of its own, with the full time
+
+MissingLfsOption = Literal["absent", "unset", "set"]  # the field `allow_missing_lfs` of a request
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -97,8 +100,10 @@ class Verified:
     is_restore: bool = False  # the refs go back to values that they had
     is_for_cache: bool = False  # its LFS files come when a reader asks for them
     is_unreviewed: bool = False  # taken from another repository, so the caller is no file editor
+    taken: Sequence[bytes] = ()  # the commits that the server has merged, picked or rebased
     largest_file_bytes: int | None = None  # no file that the new values reach is larger
     needs_lfs_files: bool = False  # the packs have pointers, whose files must be here
+    missing_lfs_option: MissingLfsOption = "absent"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

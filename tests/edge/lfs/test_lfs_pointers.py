@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -13,12 +14,15 @@ from support.grpc_api import serving_api
 from support.levels import starting_at
 from support.lfs_http import Lfs
 from support.lfs_pointers import WITHOUT_FILES, oid, pointer
+from support.load.operators import ADA
 from support.maintenance import looked_after, run_maintenance
 from support.waiting import eventually
 
+from quorepo import errors
 from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.rpc.edge.core_client.rejections import NeededAgain
+from quorepo.types import FileAction
 
 _HOUR_S = 3600
 
@@ -89,6 +93,7 @@ def test_a_first_push_needs_its_files_or_the_option(client, path, repository, ex
     refusal = repository.push("main")
     assert "LFS files are missing here: 'main/0.bin'" in refusal
     assert "`-o allow-missing-lfs`" in refusal
+    assert "`git lfs fetch --all OLD_REMOTE`" in refusal.partition("[remote rejected]")[2]
     assert client.repositories.exists(path) == exists
     assert repository.push(WITHOUT_FILES, "main") == ""
 
@@ -120,6 +125,67 @@ def test_a_bundle_needs_the_option_once_the_cluster_has_its_level(tmp_path, work
         pushed = Repository(api.under_test, work, "pushed")  # its option needs no level
         assert "LFS files are missing here" in pushed.push("main")
         assert pushed.push(WITHOUT_FILES, "main") == ""
+
+
+@pytest.mark.parametrize("call", ["fetch", "merge", "pick", "rebase", "commit", "patch"])
+def test_a_call_needs_its_files_or_the_option(client, path, repository, work, call):
+    do, new, old = client.operations, f"{path}-new", {"source_repository": path}
+    base = work.commit("base")
+    work.git("push", "--quiet", repository.server.url(new), "main")
+    work.commit("lost", {"a.bin": pointer(b"lost")})
+    assert repository.push(WITHOUT_FILES, "main") == ""
+
+    files, made = [FileAction("write", "a.bin", pointer(b"lost"))], {"message": "m", "author": ADA}
+    way = {
+        "fetch": partial(do.fetch_ref, new, "main", "main", **old),
+        "merge": partial(do.merge, new, "main", "main", **old),
+        "pick": partial(do.cherry_pick, new, "main", "main", committer=ADA, **old),
+        "rebase": partial(do.rebase, new, "main", "main", committer=ADA, **old),
+        "commit": partial(do.commit_files, new, "main", files, **made),
+        "patch": partial(do.apply_patch, new, "main", work.git("diff", base).stdout, **made),
+    }[call]
+    with pytest.raises(errors.PermissionDenied, match=r"'a\.bin'.*allow_missing_lfs") as refused:
+        way()
+    assert "-o allow" not in str(refused.value)
+    way(allow_missing_lfs=True)
+    assert client.blobs.file(new, "a.bin").data == pointer(b"lost")
+
+
+def test_a_fork_follows_its_source_and_another_server_needs_no_option(
+    client, path, repository, work
+):
+    work.commit("base")
+    assert repository.push("main") == ""
+    client.repositories.fork(path, fork := f"{path}-fork")
+    work.commit("lost", {"a.bin": pointer(b"lost")})
+    assert repository.push(WITHOUT_FILES, "main") == ""
+    client.operations.merge(fork, "main", "main", source_repository=path)
+
+    work.commit("elsewhere", {".lfsconfig": "[lfs]\nurl = https://lfs.example.com/app\n"})
+    assert repository.push("main") == ""
+    client.repositories.create(new := f"{path}-new")
+    client.operations.fetch_ref(new, "main", "main", source_repository=path)
+
+
+@pytest.mark.parametrize("level", [BASE_LEVEL, LEVEL])
+def test_the_commands_need_the_option_once_the_cluster_has_its_level(tmp_path, level):
+    (file := tmp_path / "pointer").write_bytes(pointer(b"lost"))
+    with starting_at(level), serving_api(tmp_path / "data") as api:
+        run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+        author = "--author", "A <a@example.org>"
+        for name in "old", "fetched", "merged":
+            run("repo", "create", name)
+        run("file", "put", "merged", "readme", __file__, *author)
+        for command in (
+            ("file", "put", "old", "a.bin", str(file), *author),
+            ("ref", "fetch", "fetched", "main", "--from=old:main"),
+            ("merge", "merged", "main", "--from=old:main", "--allow-unrelated-histories", *author),
+        ):
+            done = run(*command)
+            if level == LEVEL:
+                assert (done.exit_code != 0, "--allow-missing-lfs" in done.stderr) == (True, True)
+                done = run(*command, "--allow-missing-lfs")
+            assert done.exit_code == 0, done.stderr
 
 
 @pytest.mark.parametrize("url", ["ssh://git@ssh.example.com:7422/app.git", "git@n2:app.git"])

@@ -113,7 +113,7 @@ class MergeCalls:
                 resolved_of(request.destination, ours, theirs),
                 checks_folders=self._refuses(request.ignore_folder_moves),
             )
-            return await self._build_on_tip(view, branch, spec, request)
+            return await self._build_on_tip(view, branch, spec, request, theirs)
 
         try:
             done = await self._steps.change(request, branch, build, context, request.expected)
@@ -208,7 +208,7 @@ class MergeCalls:
                 checks_folders=self._refuses(request.ignore_folder_moves),
                 checks_reverts=self._refuses(request.reapply_cherry_picks),
             )
-            return await self._build_on_tip(view, branch, spec, request)
+            return await self._build_on_tip(view, branch, spec, request, onto)
 
         try:
             done = await self._steps.change(request, branch, build, context, request.expected)
@@ -242,7 +242,7 @@ class MergeCalls:
                 resolved_of(request.destination, ours, commit),
                 checks_folders=self._refuses(request.ignore_folder_moves),
             )
-            return await self._build_on_tip(view, branch, spec, request)
+            return await self._build_on_tip(view, branch, spec, request, commit)
 
         return await self._steps.change(request, branch, build, context, request.expected)
 
@@ -256,14 +256,16 @@ class MergeCalls:
         branch: bytes,
         spec: merging.Merge | merging.Pick | merging.Rebase,
         request: Any,
+        other: bytes,
     ) -> Built:
+        """Runs an operation that combines `spec.ours` with the commit `other`."""
         actual = view.refs.get(branch)
         wanted = expected_value(view, branch, actual, request.expected)
         keeps = value_to_keep(view, branch, request)
-        new, answer, packs = await self._steps.make(view, branch, spec, keeps)
-        if new == actual == spec.ours:
-            raise _UpToDate(new, revision_message(view))
-        return Built(new, wanted, answer, packs)
+        made = await self._steps.make(view, branch, spec, keeps)
+        if made.oid == actual == spec.ours:
+            raise _UpToDate(made.oid, revision_message(view))
+        return Built.of(made, wanted, [spec.ours, other])
 
     async def _start(self, view: RepositoryView, ref: bytes, destination: PB.Destination) -> bytes:
         """The commit that an operation builds on."""

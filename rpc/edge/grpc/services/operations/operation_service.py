@@ -159,11 +159,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     parents = await self._parents(view, tip, header, stream.parents)
                     files = stream.operation(parents, spool, author, committer, message)
                     keeps = value_to_keep(view, branch, header)
-                    new, answer, packs = await self._steps.make(view, branch, files, keeps)
-                    answer["created"] = tip is None
-                    return Built(
-                        new, expected_value(view, branch, tip, header.expected), answer, packs
-                    )
+                    made = await self._steps.make(view, branch, files, keeps)
+                    made.answer["created"] = tip is None
+                    return Built.of(made, expected_value(view, branch, tip, header.expected))
 
                 done = await self._steps.run(
                     header, branch, build, header.expected, context, confirmed
@@ -229,8 +227,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             if not message:
                 return Built(target, None, {"oid": target.hex(), "target": target.hex()})
             annotated = MakeTag(target, tag.removeprefix(_TAGS), tagger, message)
-            new, answer, packs = await self._steps.make(view, tag, annotated)
-            return Built(new, None, answer, packs)
+            return Built.of(await self._steps.make(view, tag, annotated), None)
 
         done = await self._steps.change(request, tag, build, context)
         return PB.CreateTagResponse(
@@ -268,8 +265,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
             is_free = request.force or request.expected.oid
             keeps = wanted if (is_branch or ref.startswith(_TAGS)) and not is_free else None
-            new, answer, packs = await self._steps.make(view, ref, Fetch(oid), keeps)
-            return Built(new, wanted, answer, packs)
+            return Built.of(await self._steps.make(view, ref, Fetch(oid), keeps), wanted, [oid])
 
         done = await self._steps.change(request, ref, build, context, request.expected)
         return PB.FetchRefResponse(

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
-from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.rpc.edge.writes.verification import MissingLfsOption
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -44,7 +44,7 @@ from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.storage.operations import merging
-from quorepo.storage.operations.operation_jobs import CommitFiles, Operation
+from quorepo.storage.operations.operation_jobs import CommitFiles, Made, Operation
 from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2
 
 PB = operation_pb2
@@ -114,7 +114,7 @@ class OperationSteps:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
             view = await self._foreign.join(context, view, request)
             built = await build(view)
-            return dataclasses.replace(built, is_unreviewed=_is_unreviewed(view, request))
+            return await self._with_trust(view, request, built)
 
         await self._guard.authorize("write", request.repository)
         # Without an expectation of the client's a creation expects nothing to be there.
@@ -125,17 +125,37 @@ class OperationSteps:
                 request, ref, joined, wanted, context, confirmed, is_long=has_foreign(request)
             )
 
+    async def _with_trust(self, view: RepositoryView, request: Any, built: Built) -> Built:
+        """Tells the gate which of an operation's commits the caller does not vouch for."""
+        source_id = view.foreign.source.repository_id if view.foreign else view.repository_id
+        if view.foreign and source_id == view.row.forked_from:
+            # A fork trusts its own source, from which it has all its first files and pointers.
+            taken = {*built.taken} - {view.foreign.oid}
+            if taken:
+                taken.discard(await self.commit(view, b""))  # the revision may be a tag
+            built = dataclasses.replace(built, taken=[*taken], needs_lfs_files=False)
+        elif source_id != view.repository_id:
+            built = dataclasses.replace(built, is_unreviewed=True)
+
+        if getattr(request, "accept_protected_files", False):
+            return dataclasses.replace(built, taken=(), is_unreviewed=False)
+        return built
+
     async def run(
         self, request: Any, ref: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
         *, is_long: bool = False,
     ) -> Done:  # fmt: skip
+        async def with_options(view: RepositoryView) -> Built:
+            option = _missing_lfs_option(request)
+            return dataclasses.replace(await build(view), missing_lfs_option=option)
+
         self._visible_refs.check_not_hidden(caller(), [ref])
         done: Done = await self._operations.run(
             normalize_path(request.repository),
             ref,
             self._origins.of(request),
-            build,
+            with_options,
             again=expected.WhichOneof("kind") != "oid",
             confirmed=confirmed,
             timeout_s=time_left_s(context, math.inf),
@@ -185,7 +205,7 @@ class OperationSteps:
 
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation, keeps: bytes | None = None
-    ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
+    ) -> Made:
         if view.foreign:
             await self._disk.await_space()
         if isinstance(operation, CommitFiles) and operation.apply_attributes:
@@ -198,15 +218,13 @@ class OperationSteps:
         if isinstance(operation, CommitFiles) and made.lfs_files:
             await self._committed_files.upload(view, ref, made, operation)
         await self._committed_files.bring(view, ref, made)
-        return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
+        return made
 
 
-def _is_unreviewed(view: RepositoryView, request: Any) -> bool:
-    """Whether a request takes commits from another repository without accepting their changes of
-    protected files. A fork trusts its own source, from which it has all its first files."""
-    if view.foreign is None or request.accept_protected_files:
-        return False
-    return view.foreign.source.repository_id not in (view.repository_id, view.row.forked_from)
+def _missing_lfs_option(request: Any) -> MissingLfsOption:
+    if not hasattr(request, "allow_missing_lfs"):
+        return "absent"
+    return "set" if request.allow_missing_lfs else "unset"
 
 
 def _raise_refusal(done: Done) -> None:
