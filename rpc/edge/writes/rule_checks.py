@@ -378,7 +378,8 @@ class RuleChecks:
             job = FindProtectedChanges(self._packs, moves, accepted, patterns, commits_max)
             return await self._run(job)
 
-        return any(await self._find_beyond([rule], changes, view, find))
+        found = await self._find_beyond([rule], changes, view, find)
+        return any(found)
 
     def _may_be_rebased(self, name: bytes) -> bool:
         """Returns whether a ref may drop a change in favour of the default branch's version.
