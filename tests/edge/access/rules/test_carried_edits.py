@@ -181,10 +181,10 @@ def test_a_result_in_a_ref_outside_the_rule_is_checked_too(admin, team, app):
 def test_each_rule_decides_for_its_own_files(admin, team, app, text):
     admin.rules.set(app, "main", protected_files=NOTES, file_editors="admin")
     with refused():
-        admin.operations.merge(app, "main", "agent", author=ADA)
+        admin.operations.merge(app, "main", "agent", author=ADA, accept_protected_files=True)
 
     admin.rules.remove(team, "*")
-    admin.operations.merge(app, "main", "agent", author=ADA)
+    admin.operations.merge(app, "main", "agent", author=ADA, accept_protected_files=True)
     assert text() == NEWER + "by the agent\n"
 
 

@@ -187,11 +187,12 @@ def test_changed_values_and_a_retry_need_no_option(admin, team):
     first["request_id"] = str(uuid.uuid4())
     admin.rules.set(team, "*", **first)
 
-    admin.rules.set(team, "*", max_file_bytes=2, pushers="b", protected_files="b", no_force=True)
+    files = ["a", "b"]
+    admin.rules.set(team, "*", max_file_bytes=2, pushers="b", protected_files=files, no_force=True)
     admin.rules.set(team, "*", **first)
 
     rule = listed(admin, team)
-    assert (rule.max_file_bytes, rule.pushers, rule.protected_files) == (2, ["b"], ["b"])
+    assert (rule.max_file_bytes, rule.pushers, rule.protected_files) == (2, ["b"], files)
 
 
 def test_a_restriction_that_is_set_during_the_check_is_not_dropped(admin, team, monkeypatch):

@@ -378,10 +378,11 @@ def test_the_slots_of_anonymous_downloads_hold_for_the_node(node):
 
 
 def test_a_dead_fronts_calls_are_answered_again_or_fail_and_it_leaves_nothing(node):
-    token = new_user(node.demo).token
-    bundle = node.begin(repository_pb2.CreateBundleRequest(path="large"), token)
-    begun = [bundle, *(node.begin(node.large_blob, token) for _ in range(7))]
-    assert all(map(next, begun))
+    token, begun = new_user(node.demo).token, []
+    # One at a time: a new reader's first read by id needs a worker, and only one may wait here.
+    for request in (repository_pb2.CreateBundleRequest(path="large"), *[node.large_blob] * 7):
+        begun.append(node.begin(request, token))
+        assert next(begun[-1])
     eventually(lambda: [f for f in node.disk.glob("tmp/read-*.parts") if f.stat().st_size > LARGE])
     eventually(lambda: not node.metric("workers_busy"))
     channel = node.channel()
@@ -698,12 +699,12 @@ def test_the_relay_reads_an_upload_only_as_fast_as_the_edge(node):
     eventually(lambda: not node.running("lfs_upload"))
 
 
-@pytest.mark.parametrize("version", ["1.0", "1.1"])
-def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node, version):
+@pytest.mark.parametrize("target", ["raw/main/file HTTP/1.0", "archive/main.tar.gz HTTP/1.1"])
+def test_a_relayed_download_waits_for_its_client_and_never_ends_as_if_whole(node, target):
     client = node.connect().sock
     login = f"Host: a\r\nAuthorization: Bearer {node.demo.token}"
     login += "\r\nExpect: 100-continue"  # a front relays such a request
-    client.sendall(f"GET /large.git/archive/main.tar.gz HTTP/{version}\r\n{login}\r\n\r\n".encode())
+    client.sendall(f"GET /large.git/{target}\r\n{login}\r\n\r\n".encode())
     with contextlib.closing(http.client.HTTPResponse(client)) as response:
         response.begin()
         assert response.status == 200
