@@ -63,7 +63,7 @@ def test_from_a_learner_whose_first_site_is_gone_and_from_the_old_site(tmp_path,
         eventually(
             lambda: "superseded" in machines.cli("cluster", "health", at="a", check=False).stdout
         )
-        assert "was superseded" in machines.git("clone", "a", "old", check=False).stderr
+        assert "was superseded" in machines.git("clone", "a", "old").stderr
         follower.heal("a")
         machines.cli("node", "wait", "a", at="b")  # the steps waited at a alone
         assert machines.health("b")["verdict"] == "healthy"
