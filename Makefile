@@ -50,13 +50,13 @@ $(NEWEST)/venv/.installed: $(NEWEST)/.programs pyproject.toml $(LOCK)
 	$(call install,$(@D),$(LOCK),--editable '.[$(EXTRAS)]')
 	touch $@
 
-# atheris has wheels for Python 3.11 to 3.13 on x86-64; elsewhere it needs clang.
+# atheris has wheels for Python 3.14 on x86-64; elsewhere it needs clang.
 $(FUZZ)/venv/.installed: pyproject.toml $(LOCK)
-	$(call install,$(@D),$(LOCK),atheris==3.0.0 --editable .)
+	$(call install,$(@D),$(LOCK),atheris==3.1.0 --editable .)
 	touch $@
 
 $(COVERAGE)/venv/.installed: pyproject.toml $(LOCK)
-	$(call install,$(@D),$(LOCK),coverage==7.18.1 --editable '.[$(EXTRAS)]')
+	$(call install,$(@D),$(LOCK),coverage==7.19.0 --editable '.[$(EXTRAS)]')
 	cd $(@D)/lib/python3*/site-packages && ln -sf "$(CURDIR)/tests/support/record_coverage.py" . && \
 	    echo 'import record_coverage' > record_coverage.pth
 	touch $@
@@ -71,11 +71,11 @@ $(DOCS)/venv/.installed $(TOOLS)/.installed:
 # Updates the lock files with the newest versions that pyproject.toml allows. LOCK_ARGS= changes only what must change,
 # and LOCK_ARGS="--upgrade-package NAME" one package.
 LOCK_ARGS ?= --upgrade
-COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/python --python-version 3.11 \
+COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/python --python-version $(file <.python-version) \
     --no-annotate --custom-compile-command "make lock" $(LOCK_ARGS)
 lock:
 	test -x build/uv/bin/pip || $(PYTHON) -m venv build/uv
-	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.13.15
+	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.14.1
 	$(COMPILE) --extra dev --extra markdown --extra mcp --extra otel --extra sha1dc pyproject.toml --output-file $(LOCK)
 	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)

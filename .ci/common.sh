@@ -1,11 +1,7 @@
 # The start of .ci/run and .ci/release: the Python, the end of all processes, the stages, and the final summary.
 
-# A distribution's Python is built with profile-guided optimization, one of pyenv is not: a fifth less time for all of it.
-system=/usr/bin/python3
-if "$system" -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-    PYTHON="$system"
-fi
-export PYTHON="${PYTHON:-python3}"
+PYTHON=$(sh deploy/find_python.sh "${PYTHON:-}")
+export PYTHON
 if [ "${1:-}" != --inside ]; then # what runs in the background ends with this script, however that ends
     exec "$PYTHON" tests/support/leave_nothing.py ".ci/${0##*/}" --inside "$@"
 fi

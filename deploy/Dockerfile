@@ -1,6 +1,6 @@
 # A node of quorepo. From the repository's root:  docker build -f deploy/Dockerfile -t quorepo .
 # Everything that a node writes is below /var/lib/quorepo (a volume) and /tmp.
-FROM python:3.12-slim-bookworm AS build
+FROM python:3.14-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 # The last stage gets only the installed files: it downloads nothing, and no layer keeps a wheel.
@@ -11,9 +11,9 @@ RUN rm -rf build \
     && python -m pip install --no-cache-dir --no-index --find-links /wheels --ignore-installed --no-compile --prefix /installed 'quorepo[otel,sha1dc]' \
     && python -m compileall -q --invalidation-mode checked-hash /installed/lib
 
-FROM python:3.12-slim-bookworm
+FROM python:3.14-slim-bookworm
 # The base has no bytecode, and the node's user cannot write any. Each process would compile the standard library anew.
-RUN python -m compileall -q --invalidation-mode checked-hash -x '/(tests?|site-packages)/' /usr/local/lib/python3.12 \
+RUN python -m compileall -q --invalidation-mode checked-hash -x '/(tests?|site-packages)/' /usr/local/lib/python3.14 \
     && groupadd --system --gid 10001 quorepo \
     && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/quorepo --no-create-home quorepo \
     && install -d -o quorepo -g quorepo -m 0700 /var/lib/quorepo

@@ -14,7 +14,7 @@ def reject(why):
     print(why)
     sys.exit(1)
 
-if sys.version_info < (3, 11):
+if sys.version_info < (3, 14):
     reject("is Python %d.%d" % sys.version_info[:2])
 try:
     import ctypes, sqlite3, ssl, zlib
@@ -47,9 +47,9 @@ else
         folders=$folders:$folder
     done
 
-    # The versions after 3.14 come last, because some optional libraries have no wheels for them.
+    # 3.14 comes first, because cmarkgfm has no wheels for later versions.
     IFS=:
-    for name in python3 'python3.1[34]' python3.12 python3.11 'python3.1[5-9]' 'python3.[2-9][0-9]'; do
+    for name in python3.14 python3 'python3.1[5-9]' 'python3.[2-9][0-9]'; do
         for folder in $folders; do
             for python in "$folder"/$name; do
                 if [ -x "$python" ]; then exit_if_suitable "$python"; fi
@@ -59,9 +59,9 @@ else
 fi
 
 cat >&2 <<END
-quorepo needs Python 3.11 or newer, with venv and SQLite 3.37 or newer. Nothing was installed.$rejected
+quorepo needs Python 3.14 or newer, with venv and SQLite 3.37 or newer. Nothing was installed.$rejected
 Either of these commands gets a suitable Python. Then try again${named:+, without naming a Python}.
-    python3 -m pip install --user uv && python3 -m uv python install 3.13
-    micromamba create --yes --prefix ~/.local/quorepo-python --channel conda-forge python=3.13
+    python3 -m pip install --user uv && python3 -m uv python install 3.14
+    micromamba create --yes --prefix ~/.local/quorepo-python --channel conda-forge python=3.14
 END
 exit 1

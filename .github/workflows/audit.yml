@@ -13,10 +13,6 @@ permissions:
 
 jobs:
   python:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12"] # some pins depend on the version
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
@@ -25,7 +21,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6.0.0
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make audit
 
   typescript:
@@ -37,6 +33,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v7.0.0
         with:
-          node-version: "20.20.2"
+          node-version: "26.15.1"
       - run: npm audit --package-lock-only
         working-directory: protos/typescript

@@ -51,7 +51,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6.0.0
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install -c deploy/lock.txt setuptools
       - run: python -m pip install -c deploy/lock.txt --no-build-isolation ".[mcp]"
       - run: python tests/support/laptop/tour.py

@@ -6,7 +6,7 @@ import warnings
 from quorepo.internal.v1 import core_pb2 as quorepo_dot_internal_dot_v1_dot_core__pb2
 from quorepo.internal.v1 import peer_pb2 as quorepo_dot_internal_dot_v1_dot_peer__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
