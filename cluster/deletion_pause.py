@@ -53,7 +53,7 @@ class DeletionPause:
         seen_s, left_s = clock(), 0.0
         try:
             seen_s, left_s = map(float, self._file.read_text().split())
-        except (OSError, ValueError):  # releases up to 0.8.0 saved nothing, but probed the disk
+        except OSError, ValueError:  # releases up to 0.8.0 saved nothing, but probed the disk
             with contextlib.suppress(FileNotFoundError):  # a new disk has nothing to delete
                 seen_s = (data_dir / "disk-probe").stat().st_mtime
         self._offset_s = seen_s - monotonic()

@@ -129,7 +129,7 @@ def read_failure(data_dir: Path) -> Failure | None:
     try:
         stored = decode_checked((data_dir / FILE_NAME).read_bytes())
         return Failure(**{one.name: stored[one.name] for one in dataclasses.fields(Failure)})
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
 
 

@@ -93,7 +93,7 @@ def read_wrong_disk(data_dir: Path) -> WrongDisk | None:
             str(stored["told_by"]),
             int(stored["time_ms"]),
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return WrongDisk("unknown", "this disk was refused, and the record of it is damaged", "", 0)
 
 

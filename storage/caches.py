@@ -7,34 +7,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from cachetools import Cache, LRUCache
-
-_K = TypeVar("_K", bound=Hashable)
-_V = TypeVar("_V")
 
 _ENTRY_BYTES = 1000  # for a key and the bookkeeping
 
 
-class BytesCache(Generic[_K, _V]):
+class BytesCache[K: Hashable, V]:
     """An LRU cache limited in bytes; the caller gives the size of each value.
 
     A value that alone exceeds the limit is not stored.
     """
 
     def __init__(self, bytes_max: int) -> None:
-        self._entries: LRUCache[_K, tuple[_V, int]] = LRUCache(bytes_max, itemgetter(1))
+        self._entries: LRUCache[K, tuple[V, int]] = LRUCache(bytes_max, itemgetter(1))
 
     @property
     def bytes_held(self) -> int:
         return int(self._entries.currsize)
 
-    def get(self, key: _K) -> _V | None:
+    def get(self, key: K) -> V | None:
         found = self._entries.get(key)
         return None if found is None else found[0]
 
-    def keep(self, key: _K, value: _V, size_bytes: int) -> None:
+    def keep(self, key: K, value: V, size_bytes: int) -> None:
         if size_bytes + _ENTRY_BYTES <= self._entries.maxsize:
             self._entries[key] = value, size_bytes + _ENTRY_BYTES
 
@@ -42,13 +39,13 @@ class BytesCache(Generic[_K, _V]):
         self._entries.clear()
 
 
-def sized_cache(size_max: int, size_of: Callable[[_V], int]) -> LRUCache[Any, _V]:
+def sized_cache[V](size_max: int, size_of: Callable[[V], int]) -> LRUCache[Any, V]:
     """Returns a cache whose values have at most `size_max` together. A larger value stays alone,
     where `cachetools` would raise."""
     return LRUCache(size_max, lambda value: min(size_of(value), size_max))
 
 
-def trim(cache: LRUCache[_K, _V], size_max: int, size_of: Callable[[_V], int]) -> None:
+def trim[K: Hashable, V](cache: LRUCache[K, V], size_max: int, size_of: Callable[[V], int]) -> None:
     """Drops the oldest of values that grow in place, until the rest has at most `size_max`."""
     size = sum(size_of(Cache.__getitem__(cache, key)) for key in cache)  # keeps the order
     while size > size_max:

@@ -9,10 +9,6 @@ It also owns the words for that conclusion. Nodes of every release send them in 
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
-_Cause = TypeVar("_Cause")
-
 NOTHING_CHANGED = "nothing was changed"
 
 
@@ -29,16 +25,16 @@ def without_conclusion(quoted: str) -> str:
     return quoted.replace(f"; {NOTHING_CHANGED}", "")
 
 
-class Certainty(Generic[_Cause]):
+class Certainty[Cause]:
     """Tracks whether any attempt of a retried request may have been applied.
 
     Once an attempt's outcome is unknown, that uncertainty never goes away.
     """
 
     def __init__(self) -> None:
-        self._unknown_cause: _Cause | None = None
+        self._unknown_cause: Cause | None = None
 
-    def note_unknown(self, cause: _Cause) -> None:
+    def note_unknown(self, cause: Cause) -> None:
         """Records an attempt that may have been applied, or may be applied later."""
         self._unknown_cause = cause
 
@@ -52,7 +48,7 @@ class Certainty(Generic[_Cause]):
         return self._unknown_cause is None or knows_request
 
     @property
-    def unknown_cause(self) -> _Cause:
+    def unknown_cause(self) -> Cause:
         """The error of the last attempt with an unknown outcome. Needs `is_certain` to be false."""
         assert self._unknown_cause is not None, "no attempt had an unknown outcome"
         return self._unknown_cause

@@ -143,7 +143,7 @@ def stored_node_name(data_dir: Path) -> str:
     """Returns the name in `node.json`; empty if that cannot be read, which `open` reports."""
     try:
         return str(decode_checked((data_dir / "node.json").read_bytes())["node"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return ""
 
 
@@ -151,7 +151,7 @@ def restored_voters(data_dir: Path) -> int:
     """The voters of the cluster that this directory was restored from; 0 if it was not."""
     try:
         return int(json.loads((data_dir / RESTORED).read_bytes())["report"].get("voters", 1))
-    except (OSError, ValueError, KeyError):  # only advice depends on it
+    except OSError, ValueError, KeyError:  # only advice depends on it
         return 0
 
 

@@ -64,7 +64,7 @@ def read_safeguards(data_dir: Path) -> MemberSafeguards | None:
         return json_format.Parse(text, MemberSafeguards(), ignore_unknown_fields=True)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, json_format.ParseError):
+    except OSError, ValueError, json_format.ParseError:
         return MemberSafeguards(incomplete=True)
 
 

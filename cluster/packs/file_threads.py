@@ -10,7 +10,7 @@ from collections.abc import (
     Callable,
 )
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.storage.errors import (
     NO_SPACE,
@@ -23,8 +23,6 @@ from quorepo.storage.processes.external_calls import DaemonThreads
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class FileThreads:
@@ -50,7 +48,7 @@ class FileThreads:
         """Waits for the running file operations; later calls raise Unavailable."""
         await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
 
-    async def read(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def read[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Runs a read in a thread. An error is not fatal, since another node has the pack too."""
         try:
             return await self._run(function, *arguments)
@@ -59,7 +57,7 @@ class FileThreads:
             kind = DamagedPack if error.errno == errno.EIO else Unavailable
             raise kind(f"the pack cannot be read here: {error}") from error
 
-    async def write(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def write[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Runs a write in a thread. Raises StorageFull for a full disk and Unavailable without file
         descriptors; any other OSError ends the process (`on_fatal`)."""
         try:
@@ -82,10 +80,10 @@ class FileThreads:
         be in the middle of a cancellation."""
         try:
             self._executor.submit(function)
-        except (RuntimeError, Unavailable):  # closed meanwhile
+        except RuntimeError, Unavailable:  # closed meanwhile
             function()
 
-    def _timed(self, function: Callable[..., T], *arguments: Any) -> T:
+    def _timed[T](self, function: Callable[..., T], *arguments: Any) -> T:
         key = object()
         self._writing_since[key] = time.monotonic()
         try:
@@ -93,7 +91,7 @@ class FileThreads:
         finally:
             del self._writing_since[key]
 
-    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         loop = asyncio.get_running_loop()
         try:
             future = loop.run_in_executor(self._executor, function, *arguments)

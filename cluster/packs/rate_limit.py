@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _BURST_S = 0.25  # what was not used for longer than this is lost
 _SCAN_SHARE = 0.03  # of one core
@@ -20,7 +17,7 @@ class ScanPace:
     def __init__(self) -> None:
         self._used_s = -_SCAN_FREE_S
 
-    async def run(self, step: Callable[..., T], *arguments: object) -> T:
+    async def run[T](self, step: Callable[..., T], *arguments: object) -> T:
         """Runs a step in a thread, and counts its CPU time."""
 
         def timed() -> T:

@@ -45,7 +45,6 @@ import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
@@ -84,7 +83,6 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 _INTERVAL_S = 600.0
 _PURGE_POLL_S = 5.0
@@ -293,7 +291,7 @@ class Sweeper:
         """Removes the files of the repositories that caches have evicted, without a retention."""
         layout = self._layouts[group]
 
-        def read(query: Callable[[sqlite3.Connection], _T]) -> Awaitable[_T]:
+        def read[T](query: Callable[[sqlite3.Connection], T]) -> Awaitable[T]:
             # A snapshot may replace the store whenever the lock is free.
             return asyncio.to_thread(self._stores[group].read, "reading evictions of", query)
 

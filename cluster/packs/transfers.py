@@ -7,12 +7,9 @@ import dataclasses
 import math
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from typing import TypeVar
 
 import grpc
 from grpc import aio
-
-T = TypeVar("T")
 
 # Up to this size a file's time is the round trip, not the bytes, so many are fetched at once.
 SMALL_BYTES_MAX = 128 * 1024
@@ -68,7 +65,7 @@ class Watchdog:
     received_at: dict[str, float]  # by node; all transfers share it
     progress: Progress
 
-    async def wait(self, step: Awaitable[T]) -> T:
+    async def wait[T](self, step: Awaitable[T]) -> T:
         """Awaits one read or write. Raises AioRpcError if the peer is gone, or silent too long."""
         loop, began, unreached = asyncio.get_running_loop(), time.monotonic(), 0
         timer: asyncio.TimerHandle
@@ -98,7 +95,7 @@ class Watchdog:
         self.progress.is_alive = True
         return result
 
-    async def each(self, messages: AsyncIterable[T]) -> AsyncIterator[T]:
+    async def each[T](self, messages: AsyncIterable[T]) -> AsyncIterator[T]:
         """Yields the peer's messages, and raises as `wait` does."""
         iterator = aiter(messages)
         while (message := await self.wait(anext(iterator, None))) is not None:

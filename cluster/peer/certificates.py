@@ -530,7 +530,7 @@ def _signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bo
     try:
         constraints = authority.extensions.get_extension_for_class(x509.BasicConstraints)
         certificate.verify_directly_issued_by(authority)
-    except (x509.ExtensionNotFound, InvalidSignature, ValueError, TypeError):
+    except x509.ExtensionNotFound, InvalidSignature, ValueError, TypeError:
         return False
     return constraints.value.ca
 

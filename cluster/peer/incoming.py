@@ -10,7 +10,7 @@ import asyncio
 import ssl
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from grpc import aio
 
@@ -19,7 +19,7 @@ from quorepo.cluster.peer.frames import FrameReader
 from quorepo.cluster.raft.poller import Connection
 from quorepo.internal.v1 import peer_pb2
 
-Context: TypeAlias = aio.ServicerContext[Any, Any]
+type Context = aio.ServicerContext[Any, Any]
 
 
 class RaftInbox(Protocol):

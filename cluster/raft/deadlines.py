@@ -10,16 +10,14 @@ import heapq
 import itertools
 import math
 from concurrent.futures import Future
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from quorepo.storage.errors import Unavailable
-
-T = TypeVar("T")
 
 _COMPACT_ABOVE = 1024  # entries in the heap below which dead ones may stay
 
 
-class Wait(Generic[T]):
+class Wait[T]:
     """A pending request to the Raft thread, with a deadline.
 
     A caller on another thread waits for `future`, and cannot cancel it.

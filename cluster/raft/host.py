@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Node
@@ -53,8 +53,6 @@ from quorepo.storage.failpoints import failpoint
 from quorepo.storage.processes.heartbeat import WAKE_S, watch_this_thread
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 # Indexes change with every step, so the published status may lag by this long. Changes of the
@@ -414,7 +412,7 @@ class RaftHost:
 
     # ---- maintenance: what must happen on the Raft thread, between two turns
 
-    def run_on(self, group: int, action: Callable[[RaftGroup], T]) -> Future[T]:
+    def run_on[T](self, group: int, action: Callable[[RaftGroup], T]) -> Future[T]:
         """Runs `action` while nothing else happens to the group. Thread-safe.
 
         It must be quick. The future raises Unavailable when the host stops before; an exception of

@@ -220,7 +220,7 @@ def _opened_whole(path: Path) -> Iterator[sqlite3.Connection]:
 def _passes(path: Path) -> bool:
     try:
         check_file(path)
-    except (DamagedState, sqlite3.DatabaseError):
+    except DamagedState, sqlite3.DatabaseError:
         return False
     return True
 

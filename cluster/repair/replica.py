@@ -7,7 +7,6 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from quorepo.cluster.apply import BATCH_ENTRIES_MAX, ApplyThread
 from quorepo.cluster.disk.opening import NodeDisk
@@ -30,7 +29,6 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _NEWEST_TOTALS = 8  # in every status
 
@@ -120,7 +118,7 @@ class Replica:
         replicas = self.host.status(self.group).configuration.replicas
         return {replica.node for replica in replicas if replica.votes}
 
-    async def use_store(self, action: Callable[[StateStore], T]) -> T:
+    async def use_store[T](self, action: Callable[[StateStore], T]) -> T:
         """Runs a blocking method of the store in a thread."""
         async with self._lock:
             return await asyncio.to_thread(action, self.store)

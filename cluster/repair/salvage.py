@@ -157,7 +157,8 @@ class Salvage:
         is_ordered = all(map(table.is_key, starts)) and starts == sorted(set(starts))
         if not is_ordered or starts[:1] != [table.lowest_key]:
             return None
-        return list(map(_Range, starts, [*starts[1:], None], (row[-1] for row in rows)))
+        ends = [*starts[1:], None]
+        return list(map(_Range, starts, ends, (row[-1] for row in rows), strict=True))
 
     def _fill(self, table: SummedTable, rows: Iterable[Row]) -> None:
         """Replaces a table's rows. Skips those with a wrong type, or the key of another."""

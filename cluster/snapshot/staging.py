@@ -278,7 +278,7 @@ def _folder(layout: GroupLayout) -> Path:
 def _read_manifest(path: Path) -> peer_pb2.SnapshotManifest | None:
     try:
         return peer_pb2.SnapshotManifest.FromString(path.read_bytes())
-    except (FileNotFoundError, DecodeError):
+    except FileNotFoundError, DecodeError:
         return None
 
 

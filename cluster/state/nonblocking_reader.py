@@ -14,7 +14,6 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable
-from typing import TypeVar
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import check_format, connect_reader
@@ -37,8 +36,6 @@ from quorepo.cluster.state.sums.checks import check_applied
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, FatalError, QuorepoError
-
-_Row = TypeVar("_Row")
 
 # Equal moments mean equal content. A moment is (how often a file was opened, SQLite's count of the
 # changes that this connection saw others make).
@@ -89,7 +86,7 @@ class NonblockingReader:
                 self._named = named
             assert self._connection is not None
             (version,) = self._connection.execute("PRAGMA data_version").fetchone()
-        except (sqlite3.Error, OSError, QuorepoError, FatalError):
+        except sqlite3.Error, OSError, QuorepoError, FatalError:
             self._disconnect()
             return None
         return self._opened, version
@@ -153,7 +150,7 @@ class NonblockingReader:
         )
         return found or []
 
-    def read(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
+    def read[Row](self, function: Callable[[sqlite3.Connection], Row | None]) -> Row | None:
         """Runs a quick read on the state file of the last `moment`; None if it is unreadable."""
         if self._connection is None:
             return None
@@ -162,13 +159,15 @@ class NonblockingReader:
             if self._changes is not None:  # afterwards, because the state may go back at any time
                 index_min = self._changes.applied_index(self._layout.group, self._generation)
                 check_applied(self._connection, index_min)
-        except (sqlite3.Error, DamagedState):
+        except sqlite3.Error, DamagedState:
             self._disconnect()
             return None
         return found
 
-    def _read_together(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
-        def in_transaction(connection: sqlite3.Connection) -> _Row | None:
+    def _read_together[Row](
+        self, function: Callable[[sqlite3.Connection], Row | None]
+    ) -> Row | None:
+        def in_transaction(connection: sqlite3.Connection) -> Row | None:
             connection.execute("BEGIN")
             found = function(connection)
             connection.execute("COMMIT")

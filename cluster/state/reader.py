@@ -15,7 +15,6 @@ import contextlib
 import sqlite3
 import threading
 from collections.abc import Callable, Collection, Iterator
-from typing import TypeVar
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import (
@@ -72,8 +71,6 @@ from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, FatalError, NotFound, Unavailable
-
-T = TypeVar("T")
 
 _MOVES_MAX = 1000
 _IDLE_CONNECTIONS_MAX = 8
@@ -305,7 +302,7 @@ class StateReader:
 
     # ---- any group
 
-    def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Runs `function` in one read transaction, and returns its result."""
         with self._reading() as (_, connection):
             return function(connection)

@@ -29,7 +29,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
@@ -78,8 +78,6 @@ _BUSY_TIMEOUT_S = 5.0
 _TOTALS_KEPT = 4096  # batches: many seconds under full load
 
 _NO_SIGN_OF_DAMAGE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_BUSY)
-
-T = TypeVar("T")
 
 
 class FileActions(Protocol):
@@ -352,7 +350,7 @@ class StateStore:
         or a stale one that violates a key, would otherwise end every start like a bug."""
         try:
             yield
-        except (DamagedState, OSError):
+        except DamagedState, OSError:
             raise
         except Exception as error:
             if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _NO_SIGN_OF_DAMAGE:
@@ -440,7 +438,7 @@ class StateStore:
                 raise DamagedState("its counter of syncs is missing or malformed")
             failpoint("state.sync.before_commit")
 
-    def _retry_if_disk_full(self, transaction: Callable[[], T]) -> T:
+    def _retry_if_disk_full[T](self, transaction: Callable[[], T]) -> T:
         """Runs a transaction. If a full disk rolls it back, frees spare space and retries while
         there is any. Its file operations are safe to repeat."""
         while True:
@@ -604,7 +602,7 @@ class StateStore:
         except sqlite3.Error as error:
             raise fatal_from_sqlite(error, what) from error
 
-    def read(self, doing: str, function: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, doing: str, function: Callable[[sqlite3.Connection], T]) -> T:
         """Runs `function` in one read transaction.
 
         Raises DamagedState, or FatalError with `doing` in its text.

@@ -11,7 +11,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -29,7 +29,6 @@ _STORE_THREADS, _CHECK_THREADS = 16, 8
 _FREE_SHARE = 5  # a fifth of the disk, without tier.free_bytes_min
 
 Unit = str | bytes  # the thing that is leased and evicted: a repository's id, or an LFS file's oid
-T = TypeVar("T")
 
 
 class StoreFails(Unavailable):
@@ -192,7 +191,7 @@ class CachedDisk:
         """Makes the group's state durable. Blocks; the caller holds the group's lock."""
         self._disk.stores[self.group].sync()
 
-    async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         return await asyncio.to_thread(self.reader.read, function)
 
     def lacking_bytes(self) -> int:

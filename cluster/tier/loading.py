@@ -441,7 +441,7 @@ class Loader:
                 path.rename(layout.quarantine / path.name)  # the index after its pack
             try:
                 promote_pack(layout, repository_id, digest, holders, deleted=deleted)
-            except (FileNotFoundError, CopyFailed):  # evicted or swept meanwhile, or unreadable
+            except FileNotFoundError, CopyFailed:  # evicted or swept meanwhile, or unreadable
                 return False
             if not is_live and not deleted:  # the caller's view is older than a replacement
                 retire_packs(layout, [(repository_id, digest)])

@@ -371,7 +371,7 @@ def _refuse_user_as_new_group(client: Client, group: str) -> None:
 
     try:
         client.users.get(group[1:])
-    except (InvalidArgument, NotFound):
+    except InvalidArgument, NotFound:
         return
     if not any(client.users.list(group=group, page_size=1)):
         raise click.UsageError(

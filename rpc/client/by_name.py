@@ -11,15 +11,14 @@ import operator
 import typing
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
-_Kind = TypeVar("_Kind")
 _Reader = Callable[[Any], Any]
 
 
-def taken(kind: type[_Kind], message: Message, /, **given: Any) -> _Kind:
+def taken[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
     """Builds a `kind` from the message's fields of the same names, and from `given`.
 
     A repeated field becomes a tuple, an enumeration the last part of its name in lowercase, and a

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar, get_args
+from typing import get_args
 
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Consistency, FileActionKind
 from quorepo.rpc.client.types import FileAction
-
-_Value = TypeVar("_Value")
 
 _CONSISTENCIES = get_args(Consistency)
 _ACTION_KINDS = get_args(FileActionKind)
 _FILE_MODES = (0o100644, 0o100755, 0o120000, 0o160000)
 
 
-def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
+def choice[Value](what: str, values: Mapping[str, Value], asked: str) -> Value:
     """The value that a word stands for. Raises InvalidArgument."""
     if asked not in values:
         raise InvalidArgument.unsent(_none_of(what, asked, values))

@@ -106,7 +106,7 @@ def tag(message: commit_pb2.Tag) -> types.Tag:
 def _signature(message: commit_pb2.Signature) -> types.Signature:
     try:
         time = message.time.ToDatetime(timezone(timedelta(minutes=message.utc_offset_minutes)))
-    except (ValueError, OverflowError):  # git stores offsets and years that datetime has not
+    except ValueError, OverflowError:  # git stores offsets and years that datetime has not
         time = message.time.ToDatetime(UTC)
     return types.Signature(message.name, message.email, time)
 

@@ -7,7 +7,7 @@ changed: `conclusion` is "rejected" (nothing was), "applied" or "unknown".
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import Message
@@ -46,7 +46,6 @@ __all__ = [
 
 _STATUS_KEY = "grpc-status-details-bin"
 _CODES = {code.value[0]: code.name for code in grpc.StatusCode}
-_Detail = TypeVar("_Detail", bound=Message)
 
 
 class ApiError(Exception):
@@ -357,7 +356,7 @@ def _status(call: Any) -> status_pb2.Status | None:
     return None
 
 
-def _detail(status: status_pb2.Status, kind: type[_Detail]) -> _Detail | None:
+def _detail[Detail: Message](status: status_pb2.Status, kind: type[Detail]) -> Detail | None:
     for packed in status.details:
         found = kind()
         if packed.Unpack(found):

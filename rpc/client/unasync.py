@@ -25,7 +25,7 @@ _RULES = [
     (r"\bunary_answer\b", "unary_answer_sync"),
     (r"\baiter\(", "iter("),
     (r"\bawait ", ""),
-    (r"\bAsyncGenerator\[([\w\[\]]+), None\]", r"Generator[\1, None, None]"),
+    (r"\bAsyncGenerator\[", "Generator["),
     (r"\bAsyncGenerator, Callable, Iterable\b", "Callable, Generator, Iterable"),
     (r"\baclosing\b", "closing"),
     (r"\bAsyncIterator\b", "Iterator"),

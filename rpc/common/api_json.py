@@ -204,7 +204,7 @@ def _bytes(field: Any, value: Any, json_path: str) -> bytes:
             return uuid.UUID(value).bytes
         plain = re.sub(r"[\r\n]", "", value).rstrip("=").replace("-", "+").replace("_", "/")
         return base64.b64decode(plain + "=" * (-len(plain) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         form = "a UUID" if field.name == "request_id" else "base64"
         raise ValueError(f"{json_path} must be {form}") from None
 

@@ -17,6 +17,6 @@ def retry_after_s(headers: Mapping[str, str]) -> float:
     try:
         date = email.utils.parsedate_tz(text)
         left_s = email.utils.mktime_tz(date) - time.time() if date else 0.0
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(left_s, 0.0), _WAIT_S_MAX)

@@ -78,6 +78,6 @@ def _is_issued_for(host: str, path: Path) -> bool:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return True  # clients then go by its common name, so nothing may change
-    except (OSError, ValueError):  # the listener reports an unusable file
+    except OSError, ValueError:  # the listener reports an unusable file
         return False
     return host in map(str.lower, names.get_values_for_type(x509.DNSName))

@@ -6,17 +6,15 @@ import asyncio
 import errno
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 # Connections that wait to be accepted. The libraries' 100 or 128 would reset a fleet's burst.
 BACKLOG = 4096
 
 _TIMEOUT_S = 5.0
 _RETRY_S = 0.1
-_T = TypeVar("_T")
 
 
-async def when_free(listen: Callable[[], Awaitable[_T]]) -> _T:
+async def when_free[T](listen: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `listen` once its address is free.
 
     Raises:

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
-from typing import Generic, TypeVar
 
 from quorepo.storage.processes.tasks import shielded
-
-_T = TypeVar("_T")
 
 Notify = Callable[[str], None]
 
 
-class _Running(Generic[_T]):
+class _Running[T]:
     """A call in progress, with the progress callbacks of all who wait for it."""
 
     def __init__(self) -> None:
-        self.task: asyncio.Task[_T] | None = None
+        self.task: asyncio.Task[T] | None = None
         self.listeners: list[Notify] = []
 
     def notify(self, text: str) -> None:
@@ -29,14 +26,14 @@ class _Running(Generic[_T]):
             listener(text)
 
 
-class SharedCalls(Generic[_T]):
+class SharedCalls[T]:
     """Lets concurrent callers with the same key share one call and its result (single flight).
 
     Used on one event loop.
     """
 
     def __init__(self) -> None:
-        self._running: dict[Hashable, _Running[_T]] = {}
+        self._running: dict[Hashable, _Running[T]] = {}
 
     def __len__(self) -> int:
         return len(self._running)
@@ -48,8 +45,8 @@ class SharedCalls(Generic[_T]):
         return key in self._running
 
     async def run(
-        self, key: Hashable, call: Callable[[Notify], Awaitable[_T]], listener: Notify
-    ) -> _T:
+        self, key: Hashable, call: Callable[[Notify], Awaitable[T]], listener: Notify
+    ) -> T:
         """Returns the result of the running call for `key`; starts `call` if none runs.
 
         `call` gets a function that sends progress to all waiters. The call is cancelled only when
@@ -73,13 +70,13 @@ class SharedCalls(Generic[_T]):
                 await asyncio.wait({running.task})
 
     async def _call(
-        self, key: Hashable, call: Callable[[Notify], Awaitable[_T]], running: _Running[_T]
-    ) -> _T:
+        self, key: Hashable, call: Callable[[Notify], Awaitable[T]], running: _Running[T]
+    ) -> T:
         try:
             return await call(running.notify)
         finally:
             self._forget(key, running)
 
-    def _forget(self, key: Hashable, running: _Running[_T]) -> None:
+    def _forget(self, key: Hashable, running: _Running[T]) -> None:
         if self._running.get(key) is running:
             del self._running[key]

@@ -11,15 +11,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
-
-_Item = TypeVar("_Item")
-_Answer = TypeVar("_Answer")
 
 _OVERLAPPING_MAX = 16
 
 
-class Rounds(Generic[_Item, _Answer]):
+class Rounds[Item, Answer]:
     """Batches concurrent requests, such as for a read index, into one call at a time.
 
     A caller joins the next call, never the running one. Lives in one event loop.
@@ -27,7 +23,7 @@ class Rounds(Generic[_Item, _Answer]):
 
     def __init__(
         self,
-        ask: Callable[[Sequence[_Item], float], Awaitable[Sequence[_Answer]]],
+        ask: Callable[[Sequence[Item], float], Awaitable[Sequence[Answer]]],
         *,
         overlap_after_s: float = math.inf,
     ) -> None:
@@ -42,10 +38,10 @@ class Rounds(Generic[_Item, _Answer]):
         self._next_at = math.inf  # when a call may overlap the newest one
         self._timer: asyncio.TimerHandle | None = None
         # deadline, item, who waits
-        self._waiting: list[tuple[float, _Item, asyncio.Future[_Answer]]] = []
+        self._waiting: list[tuple[float, Item, asyncio.Future[Answer]]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def ask(self, item: _Item, timeout_s: float) -> _Answer:
+    async def ask(self, item: Item, timeout_s: float) -> Answer:
         """Returns the item's answer from a round that starts after this call.
 
         Raises:
@@ -53,7 +49,7 @@ class Rounds(Generic[_Item, _Answer]):
             Exception: what the query raised.
         """
         loop = asyncio.get_running_loop()
-        answered: asyncio.Future[_Answer] = loop.create_future()
+        answered: asyncio.Future[Answer] = loop.create_future()
         self._waiting.append((loop.time() + timeout_s, item, answered))
         self._begin()
         async with asyncio.timeout(timeout_s):
@@ -78,7 +74,7 @@ class Rounds(Generic[_Item, _Answer]):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _round(self, waiting: Sequence[tuple[float, _Item, asyncio.Future[_Answer]]]) -> None:
+    async def _round(self, waiting: Sequence[tuple[float, Item, asyncio.Future[Answer]]]) -> None:
         loop = asyncio.get_running_loop()
         try:
             # The round uses the latest deadline; the other waiters time out by themselves.

@@ -56,7 +56,7 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
     if (api := config.grpc.tls) and api.ca_file:
         try:
             client_context(ca_pem=trusted_by(api, tls))
-        except (OSError, ValueError, TypeError):  # the last two for text that is not ASCII
+        except OSError, ValueError, TypeError:  # the last two for text that is not ASCII
             yield f"grpc.tls.ca_file {str(api.ca_file)!r} holds a damaged certificate"
     with contextlib.suppress(ConfigError, OSError):  # `file_problems` has these
         yield from ignored_users(config.auth.tokens_file)

@@ -102,7 +102,7 @@ def find_running(path: Path) -> RunningNode | None:
     try:
         content = json.loads(path.read_bytes())
         node = RunningNode(int(content["pid"]), str(content["config"]), int(content["started"]))
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return None
     return node if node.is_alive() else None
 
@@ -129,7 +129,7 @@ def _lock(descriptor: int, path: Path, wait_s: float) -> None:
 def _start_time(pid: int) -> int | None:
     try:
         status = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     fields = status.rpartition(")")[2].split()  # the name before it may hold spaces and brackets
     if fields[0] == "Z":
@@ -140,6 +140,6 @@ def _start_time(pid: int) -> int | None:
 def _arguments(pid: int) -> list[str]:
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return []
     return [os.fsdecode(argument) for argument in raw.split(b"\0")]

@@ -41,7 +41,7 @@ def read_note(data_dir: Path) -> str | None:
     path = data_dir / FILE_NAME
     try:
         path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     try:
         note = " ".join(path.read_text(encoding="utf-8", errors="replace").split())

@@ -147,7 +147,7 @@ class _Checkup:
     def _may_name(self, oid: bytes) -> bool:
         try:
             return self._reach is None or self._reach.has(self._history.reader, oid)
-        except (CorruptPack, DamagedPack, NotFound):  # damage, told elsewhere, blocks the walk
+        except CorruptPack, DamagedPack, NotFound:  # damage, told elsewhere, blocks the walk
             return False
 
     def _report_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:

@@ -90,7 +90,7 @@ def _dates(seconds: int, zone: int) -> dict[bytes, bytes]:
     hours, minutes = divmod(abs(zone), 100)
     try:
         moment = time.gmtime(seconds + (hours * 3600 + minutes * 60) * (-1 if zone < 0 else 1))
-    except (OverflowError, OSError):
+    except OverflowError, OSError:
         return _dates(0, 0)  # as git does
     parts = {"day": moment.tm_mday, "zone": f"{zone:+05}", "minutes": minutes}
     now = int(time.time())

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Mapping
-from typing import Generic, TypeVar
 
 from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
 from quorepo.storage.history.history_source import History
@@ -17,23 +16,21 @@ _LEFT, _RIGHT, _BOTH = 1, 2, 3
 _COMMITS_PER_TABLE_CHECK = 128  # a shorter walk opens no table
 _RANKS_PER_STEP = 32  # of a budget
 
-_Key = TypeVar("_Key", bytes, int)
 
-
-class _Frontier(Generic[_Key]):
+class _Frontier[Key: (bytes, int)]:
     """The commits that a walk has reached but not visited, by id or by rank.
 
     `sides` says which tips reach each, and `one_sided` counts those that only one tip reaches.
     """
 
-    def __init__(self, height: Callable[[_Key], int]) -> None:
+    def __init__(self, height: Callable[[Key], int]) -> None:
         """Creates an empty frontier. A commit's `height` must exceed that of its parents."""
-        self.sides: dict[_Key, int] = {}
+        self.sides: dict[Key, int] = {}
         self.one_sided = 0
-        self._height: Callable[[_Key], int] = height
-        self._queue: list[tuple[int, _Key]] = []
+        self._height: Callable[[Key], int] = height
+        self._queue: list[tuple[int, Key]] = []
 
-    def add(self, commits: Iterable[_Key], side: int) -> None:
+    def add(self, commits: Iterable[Key], side: int) -> None:
         """Notes that `side` reaches these commits."""
         for commit in commits:
             before = self.sides.get(commit)
@@ -45,7 +42,7 @@ class _Frontier(Generic[_Key]):
                 self.sides[commit] = _BOTH
                 self.one_sided -= 1
 
-    def pop(self) -> tuple[_Key, int]:
+    def pop(self) -> tuple[Key, int]:
         """Removes the highest commit, and returns it with its side."""
         _, commit = heapq.heappop(self._queue)
         side = self.sides.pop(commit)

@@ -13,7 +13,7 @@ def codec_named(name: bytes) -> str | None:
     try:
         codec = codecs.lookup(name.decode("ascii").lower().replace("windows-", "cp")).name
         "".encode(codec)  # `zlib` and the like are codecs too
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return None
     return None if codec in _REFUSED else codec
 

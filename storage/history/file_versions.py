@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import functools
 from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.merge_base import merge_bases
@@ -24,10 +24,10 @@ class Conflict(enum.Enum):
     CONFLICT = enum.auto()
 
 
-File: TypeAlias = tuple[bytes, bytes]  # mode and id
-Version: TypeAlias = File | None  # None: there is no file at the path
-Merged: TypeAlias = Version | Conflict
-MergeFiles: TypeAlias = Callable[[File, File, File], File | Conflict]  # base, ours, theirs
+type File = tuple[bytes, bytes]  # mode and id
+type Version = File | None  # None: there is no file at the path
+type Merged = Version | Conflict
+type MergeFiles = Callable[[File, File, File], File | Conflict]  # base, ours, theirs
 
 
 class FileVersions:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import ClassVar, Literal, TypeVar
+from typing import ClassVar, Literal
 
 from cachetools import LRUCache
 
@@ -13,12 +13,11 @@ from quorepo.storage.workers.jobs import Job, JobContext
 
 _REPOSITORIES_CACHED_MAX = 4
 
-_T = TypeVar("_T")
 
 _caches: LRUCache[tuple[Path, int, str], Caches] = LRUCache(_REPOSITORIES_CACHED_MAX)
 
 
-class Query(Job[_T]):
+class Query[T](Job[T]):
     """A read-only query on a repository, which runs in the serving process or as a worker job."""
 
     name = "history_answer"
@@ -27,11 +26,11 @@ class Query(Job[_T]):
     # Where it is tried first. It moves on to the next place when it exceeds the budget there.
     starts_in: ClassVar[Literal["loop", "thread", "worker"]] = "thread"
 
-    def answer(self, history: History) -> _T:
+    def answer(self, history: History) -> T:
         """Computes the job's result. Raises TooMuchWork if it exceeds the budget of `history`."""
         raise NotImplementedError
 
-    def run(self, context: JobContext) -> _T:
+    def run(self, context: JobContext) -> T:
         return self.answer(cached_history(context.repository))
 
 

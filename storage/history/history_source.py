@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection, Hashable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
@@ -50,8 +50,6 @@ _PARSED_FACTOR = 5
 _ROW_BYTES = 100
 _LINE_BYTES = 20
 _LOOKUP_BYTES = 400
-
-_T = TypeVar("_T")
 
 
 class UnstoredTree(Struct):
@@ -321,7 +319,7 @@ class History:
             self.hold(_LINE_BYTES * lines)
         return content
 
-    def kept(self, key: Hashable, compute: Callable[[], list[_T]]) -> list[_T]:
+    def kept[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
         """Returns what blame has found out about a version of a file, from the cache or from
         `compute`. The next blame of that file passes mostly the same versions."""
         cache = self._caches.versions

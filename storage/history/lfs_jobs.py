@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -36,7 +35,7 @@ _SSH_HOST = re.compile(
     re.IGNORECASE,
 )
 
-_Folder: TypeAlias = "dict[bytes, _Folder]"  # by name; a file is an empty name in its own _Folder
+type _Folder = "dict[bytes, _Folder]"  # by name; a file is an empty name in its own _Folder
 
 
 class FoundPointer(Struct):

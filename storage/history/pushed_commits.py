@@ -123,7 +123,7 @@ def _with_list(pushed: Pushed, history: History, old: bytes, new: bytes) -> Push
     """Adds a fast-forward's commits, oldest first, if they can name every changed file."""
     try:
         commits = _listed(history, old, new)
-    except (_ListTooLong, UnicodeDecodeError):  # JSON cannot name a file that is not UTF-8
+    except _ListTooLong, UnicodeDecodeError:  # JSON cannot name a file that is not UTF-8
         return pushed
     return Pushed(head_commit=commits[-1], commits=commits) if commits else pushed
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
@@ -36,28 +35,26 @@ from quorepo.storage.workers.jobs import JobContext
 
 _PAGE_BYTES_MAX = 4 * 1024 * 1024  # of a page's paths; more than one response of the API holds
 
-_T = TypeVar("_T")
 
-
-class Page(Struct, Generic[_T]):
+class Page[T](Struct):
     """One page of a query's results.
 
     `more` says whether more items follow. `truncated_by` names the limit that left items out.
     """
 
-    items: list[_T]
+    items: list[T]
     more: bool = False
     truncated_by: str = ""
 
 
-def _page(items: Iterable[_T], offset: int, limit: int) -> Page[_T]:
+def _page[T](items: Iterable[T], offset: int, limit: int) -> Page[T]:
     found = list(itertools.islice(items, offset, offset + limit + 1))
     return Page(found[:limit], len(found) > limit)
 
 
-def _page_of_paths(items: Iterable[_T], limit: int, size_of: Callable[[_T], int]) -> Page[_T]:
+def _page_of_paths[T](items: Iterable[T], limit: int, size_of: Callable[[T], int]) -> Page[T]:
     """Returns the first page, which ends early if its paths are long."""
-    found: list[_T] = []
+    found: list[T] = []
     left = _PAGE_BYTES_MAX
     for item in items:
         if len(found) == limit or left < 0:

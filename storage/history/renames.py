@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeVar
 
 from quorepo.storage.history.changed_paths import (
     CHANGES_PER_STEP,
@@ -20,8 +19,6 @@ from quorepo.storage.history.changed_paths import (
 )
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.similarity import SCORE_MAX, Similarity
-
-_T = TypeVar("_T")
 
 _CANDIDATES_PER_FILE = 4
 _IDENTICAL_TRIED_MAX = 100
@@ -184,7 +181,7 @@ def _content(side: Side) -> tuple[bytes, int]:
     return side.oid, side.mode & 0o170000
 
 
-def _by_unique_name(items: list[tuple[bytes, _T]]) -> dict[bytes, _T]:
+def _by_unique_name[T](items: list[tuple[bytes, T]]) -> dict[bytes, T]:
     names = Counter(_name(path) for path, _ in items)
     return {_name(path): item for path, item in items if names[_name(path)] == 1}
 

@@ -46,8 +46,10 @@ class Similarity:
         self.compared_bytes += smaller
         ours, theirs = self._chunks_of(old), self._chunks_of(new)
         common = ours.keys() & theirs.keys()
-        counts = map(min, map(ours.__getitem__, common), map(theirs.__getitem__, common))
-        copied: int = sum(map(operator.mul, map(len, common), counts))
+        counts = map(
+            min, map(ours.__getitem__, common), map(theirs.__getitem__, common), strict=True
+        )
+        copied: int = sum(map(operator.mul, map(len, common), counts, strict=True))
         return copied * SCORE_MAX // larger
 
     def may_be_alike(self, old: Side, new: Side) -> bool:

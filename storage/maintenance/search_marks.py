@@ -20,7 +20,7 @@ def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
     """Returns the bytes that a pack's last delta search covered; None without a readable mark."""
     try:
         return int(derived_path(pack_path, digest, SEARCHED_KIND).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -51,7 +51,7 @@ def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
             if (parsed := unsafe_html(body, cpu_s, HTML_LENGTH_MAX)) is None:
                 return None
             rendered, anchors = budget.call(rewritten, front + parsed)
-    except (CpuTimeSpent, ValueError):
+    except CpuTimeSpent, ValueError:
         return None
     with CpuBudget(cpu_s) as budget:
         rendered = _FENCE.sub(lambda fence: _highlighted(fence, budget), rendered)
@@ -77,7 +77,7 @@ def _has_keys(block: str) -> bool:
         return True
     try:
         return isinstance(yaml.SafeLoader(block).get_single_node(), yaml.MappingNode)
-    except (yaml.YAMLError, RecursionError, ValueError, OverflowError):  # as for "\UFFFFFFFF"
+    except yaml.YAMLError, RecursionError, ValueError, OverflowError:  # as for "\UFFFFFFFF"
         return False
 
 

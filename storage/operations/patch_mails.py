@@ -182,7 +182,7 @@ def _parsing() -> Iterator[None]:
     parameters on each access."""
     try:
         yield
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         raise InvalidArgument(_DAMAGED) from None
     except RecursionError:
         raise InvalidArgument("its MIME parts are nested too deeply") from None
@@ -296,7 +296,7 @@ def _date(text: bytes) -> bytes:
         else:  # `email` would silently drop a zone that has a colon
             plain = re.sub(r"(?<=[+-]\d\d):", "", text.decode("ascii"))
             time = email.utils.parsedate_to_datetime(plain)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         time = None
     if time and _ZONE.search(text):
         time = time if time.tzinfo else time.replace(tzinfo=datetime.UTC)  # of -0000

@@ -254,7 +254,7 @@ class _Patcher:
             if size > self._spec.bytes_max:
                 raise _over("bytes in its files", "api.commit_bytes_max", self._spec.bytes_max)
             return apply_delta_bytes(before, data) if file.binary.is_delta else data
-        except (zlib.error, IndexError, ApplyDeltaError):
+        except zlib.error, IndexError, ApplyDeltaError:
             raise InvalidArgument(f"the binary patch of {shown(file.path)} is damaged") from None
 
     def _with_hunks(self, file: FilePatch, before: bytes) -> bytes:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.history.attributes import Attributes
@@ -49,7 +48,6 @@ _BASE_LABELS = b"Temporary merge branch 1", b"Temporary merge branch 2"
 _MARKER_SIZE, _MARKER_SIZE_MAX = 7, 1000
 _SNIFFED_BYTES = 8000  # git takes a file with a NUL among them for binary
 _Sides = list[Entry | None]  # of the ancestor, ours, theirs
-_T = TypeVar("_T")
 
 
 class ThreeWay:
@@ -429,7 +427,7 @@ def _file(entry: Entry | None) -> Entry | None:
     return entry if entry and _kind(entry) == _FILE else None
 
 
-def _changed(old: _T, ours: _T, theirs: _T) -> _T | None:
+def _changed[T](old: T, ours: T, theirs: T) -> T | None:
     """Merges one value three ways; None if the two sides changed it differently."""
     if ours in (theirs, old):
         return theirs

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
-
-_Result = TypeVar("_Result")
+from typing import NamedTuple
 
 # A read may hold four times this: a base, a delta, and the result before and after it is joined.
 OBJECT_BYTES_MAX = 4 * 1024 * 1024
@@ -91,7 +89,7 @@ _budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
 current_budget: Callable[[], ReadBudget | None] = _budget.get
 
 
-def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
+def at_once[Result](function: Callable[[], Result], budget: ReadBudget) -> Result:
     """Calls `function` under a read budget. Raises TooMuchWork if it reads more."""
     token = _budget.set(budget)
     try:

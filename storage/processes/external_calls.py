@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Executor, Future, wait
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from quorepo.storage.errors import Unavailable
 
@@ -25,7 +25,6 @@ _DNS_REMEMBERED_S = 15.0  # bridges the time from one lookup's timeout to the ne
 _FIRST_RETRY_S = 8.0
 _THREADS_MAX = 512  # above real use: a file that hangs for a year takes 23
 
-_T = TypeVar("_T")
 
 _waits: dict[int, tuple[str, float]] = {}  # by thread: the subject, and when the wait began
 _remembered_until: dict[str, float] = {}
@@ -42,7 +41,7 @@ class DaemonThreads(Executor):
         self._calls = queue.SimpleQueue()
         self._is_shut_down = False
 
-    def submit(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedules a call. Raises Unavailable after `shutdown`, or if no thread can start."""
         if self._is_shut_down:
             raise Unavailable("this node is shutting down")
@@ -54,7 +53,7 @@ class DaemonThreads(Executor):
                 self._unstarted.release()
                 raise Unavailable("this node cannot start a thread") from error
 
-        future: Future[_T] = Future()
+        future: Future[T] = Future()
         self._calls.put((future, functools.partial(function, *args, **kwargs)))
         return future
 
@@ -71,7 +70,7 @@ class DaemonThreads(Executor):
         self._calls.put(None)  # for the next thread
 
     @staticmethod
-    def _run(future: Future[_T], function: Callable[[], _T]) -> None:
+    def _run[T](future: Future[T], function: Callable[[], T]) -> None:
         if not future.set_running_or_notify_cancel():
             return
         try:
@@ -109,20 +108,20 @@ def stalled() -> list[str]:
     return sorted(waiting | recent)
 
 
-def call_external(subject: str | Path, function: Callable[[], _T]) -> asyncio.Future[_T]:
+def call_external[T](subject: str | Path, function: Callable[[], T]) -> asyncio.Future[T]:
     """Starts `function` in a thread. Raises Unavailable if no thread can start.
 
     A cancel frees no thread, so requests and callers with a timeout must use `ExternalCall`.
     """
 
-    def call() -> _T:
+    def call() -> T:
         with waiting_for(subject):
             return function()
 
     return asyncio.wrap_future(_threads.submit(call))
 
 
-def read_external(path: Path, read: Callable[[], _T]) -> _T:
+def read_external[T](path: Path, read: Callable[[], T]) -> T:
     """Returns the result of `read`, which must be safe to run several times at once. Blocks.
 
     A read of a dead mount may never return, even after another mount has taken its place. So within
@@ -131,7 +130,7 @@ def read_external(path: Path, read: Callable[[], _T]) -> _T:
     if threading.get_ident() not in _waits:
         return read()
 
-    attempts: list[Future[_T]] = []
+    attempts: list[Future[T]] = []
     with waiting_for(path):
         while True:
             interval_s = _FIRST_RETRY_S * 2 ** len(attempts)
@@ -140,24 +139,24 @@ def read_external(path: Path, read: Callable[[], _T]) -> _T:
                 return max(ended, key=attempts.index).result()
 
 
-class ExternalCall(Generic[_T]):
+class ExternalCall[T]:
     """A function that runs at most once at a time. The callers of one event loop share each run."""
 
-    def __init__(self, subject: str, function: Callable[[], _T]) -> None:
+    def __init__(self, subject: str, function: Callable[[], T]) -> None:
         """Clients may see `subject`, so it names a setting and no path."""
         self._subject = subject
         self._function = function
-        self._running: asyncio.Future[_T] | None = None
+        self._running: asyncio.Future[T] | None = None
         self._began = 0.0
 
-    def start(self) -> asyncio.Future[_T]:
+    def start(self) -> asyncio.Future[T]:
         """Starts the function unless it is running. Raises as `call_external`."""
         if self._running is None or self._running.done():
             self._running = call_external(self._subject, self._function)
             self._began = time.monotonic()
         return self._running
 
-    async def run(self, timeout_s: float | None = None) -> _T:
+    async def run(self, timeout_s: float | None = None) -> T:
         """Returns the function's result, or raises its error.
 
         Raises Unavailable once the run has lasted `timeout_s`, so later callers do not wait at all.

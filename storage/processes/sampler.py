@@ -69,7 +69,7 @@ def _serve(folder: str, name: str) -> None:
             with socket.socket(socket.AF_UNIX) as edge:
                 edge.connect(f"{folder}/{SOCKET_NAME}")
                 _sample_for(edge, _Samples(name, is_new))
-        except (OSError, MemoryError):
+        except OSError, MemoryError:
             # No profile runs, or it was cancelled. Otherwise the profile shows "(no samples)".
             if not is_new:
                 time.sleep(_RETRY_S)

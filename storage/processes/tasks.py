@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
-
-async def shielded(work: Awaitable[_T]) -> _T:
+async def shielded[T](work: Awaitable[T]) -> T:
     """Awaits work that continues if the caller is cancelled.
 
     Since Python 3.14, `asyncio.shield` logs a traceback for every error that comes after the caller

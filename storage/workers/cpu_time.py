@@ -9,12 +9,9 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from types import FrameType
-from typing import ParamSpec, Self, TypeVar
+from typing import Self
 
 _REPEATED_S = 0.05  # a signal between two calls ends the next one
-
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
 
 class CpuTimeSpent(Exception):
@@ -37,7 +34,7 @@ class CpuBudget:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, self._before)
 
-    def call(self, function: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call[**P, R](self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Calls `function`, and interrupts it with CpuTimeSpent when the CPU time runs out."""
         self._is_calling = True  # first: a signal from here on ends it
         try:

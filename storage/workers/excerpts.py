@@ -7,7 +7,7 @@ worker do that job, puts the result into the read's budget, and starts the read 
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.read_budget import (
@@ -23,21 +23,19 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _EXCERPTS_BYTES_MAX = 24 * 1024 * 1024  # of one read, as workers encode them
 _EXCERPT_BYTES_MIN = 16 * 1024  # this limits their number, because each restarts the read
 
-_T = TypeVar("_T")
 
-
-class Excerpt(Job[_T]):
+class Excerpt[T](Job[T]):
     """The base class of jobs that return a small part of one object."""
 
     name = "excerpt"
     is_patient = True
     oid: bytes
 
-    def of(self, kind: int, content: bytes) -> _T:
+    def of(self, kind: int, content: bytes) -> T:
         """Computes the excerpt from the object's type number and whole content."""
         raise NotImplementedError
 
-    def run(self, context: JobContext) -> _T:
+    def run(self, context: JobContext) -> T:
         return self.of(*context.repository.open().get(self.oid))
 
     def key(self) -> bytes:
@@ -54,17 +52,17 @@ class NeedsExcerpt(TooMuchWork):
         self.repository = repository
 
 
-def excerpt(objects: PackSet, job: Excerpt[_T]) -> _T:
+def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
     """Returns a worker's result of `job`. Raises NeedsExcerpt if this read has none yet."""
     budget = current_budget()
     if isinstance(budget, ThreadBudget) and (key := job.key()) in budget.excerpts:
-        return cast(_T, budget.excerpts[key])
+        return cast(T, budget.excerpts[key])
     if objects.description is None:
         raise ObjectTooLarge
     raise NeedsExcerpt(job, objects.description)
 
 
-def keep_excerpt(budget: ThreadBudget, job: Excerpt[_T], found: _T) -> bool:
+def keep_excerpt[T](budget: ThreadBudget, job: Excerpt[T], found: T) -> bool:
     """Gives a read the result of its job. Returns False if it then holds too much."""
     budget.excerpts[job.key()] = found
     budget.excerpt_bytes += max(_EXCERPT_BYTES_MIN, len(encode(found)))

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec import Raw, Struct
@@ -33,10 +33,9 @@ _RESULT_PER_REQUEST_BYTE = 4  # more, because many jobs answer for each ref that
 
 EXIT_OUT_OF_MEMORY: Final = 77  # of a worker
 
-_T = TypeVar("_T")
 
 # The digests of the packs that a worker's last jobs had, by slot. The pool keeps a copy.
-PackLists: TypeAlias = dict[int, tuple[bytes, ...]]
+type PackLists = dict[int, tuple[bytes, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +47,7 @@ class JobContext:
     progress: Callable[[str], None] = lambda text: None
 
 
-class Job(Struct, Generic[_T], forbid_unknown_fields=True):
+class Job[T](Struct, forbid_unknown_fields=True):
     """The base class of tasks that a worker process runs on one repository.
 
     The type parameter is the type of the result.
@@ -59,7 +58,7 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
     # It has an item for each commit, pack or LFS file of a repository, but no text of any length.
     has_long_result: ClassVar[bool] = False
 
-    def run(self, context: JobContext) -> _T:
+    def run(self, context: JobContext) -> T:
         """Does the job in this process."""
         raise NotImplementedError
 
@@ -67,7 +66,7 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
         """The temporary files and folders to remove if the job's worker is killed."""
         return []
 
-    def for_trial(self) -> Job[_T] | None:
+    def for_trial(self) -> Job[T] | None:
         """Returns a form of the job that is safe to kill before this job runs, or None. If that
         trial finishes, it replaces this job."""
         return self
@@ -80,10 +79,10 @@ class Job(Struct, Generic[_T], forbid_unknown_fields=True):
         if result_bytes > bytes_max:
             raise result_too_large(result_bytes, bytes_max)
 
-    def decode_result(self, body: bytes | Raw) -> _T:
+    def decode_result(self, body: bytes | Raw) -> T:
         """Decodes a result of this kind of job. Raises msgspec.DecodeError."""
         kind: type = type(self)
-        result: _T = decode(body, result_type(kind))
+        result: T = decode(body, result_type(kind))
         return result
 
 

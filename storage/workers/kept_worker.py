@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.limits import StorageLimits
@@ -17,8 +17,6 @@ from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _IDLE_S: Final = 30.0
-
-_T = TypeVar("_T")
 
 
 class KeptWorker:
@@ -37,13 +35,13 @@ class KeptWorker:
         """Whether there is a process now."""
         return self._pool is not None
 
-    async def run(
+    async def run[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         repository: PackSetDescription,
         timeout_s: float,
         on_progress: Callable[[str], None] | None = None,
-    ) -> _T:
+    ) -> T:
         """Runs a job like `WorkerPool.run`. Also raises Unavailable if no process can start."""
         async with self._turn:
             pool = await self._started()

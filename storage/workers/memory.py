@@ -101,7 +101,7 @@ def waiting_jobs(folder: Path) -> int:
             file.seek(byte)
             try:
                 os.lockf(file.fileno(), os.F_TEST, 1)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 count += 1
     return count
 
@@ -195,6 +195,6 @@ class MemorySlots:
     def _lock(self, byte: int) -> bool:
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True

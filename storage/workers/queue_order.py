@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 # A client that spent less of its time in the queue would hardly have succeeded without the wait.
 _WAIT_SHARE_MIN: Final = 0.25
@@ -31,9 +31,6 @@ class Request(Protocol):
 
     scope: Scope  # (user, caller)
     joined_s: float
-
-
-_Request = TypeVar("_Request", bound=Request)
 
 
 class _Timeout(NamedTuple):
@@ -92,9 +89,9 @@ class QueueOrder:
         kept = [timeout.seconds for timeout in found if now_s < timeout.kept_until_s]
         return _PATIENT_FACTOR * max(kept, default=0.0)
 
-    def choose(
-        self, requests: Sequence[_Request], held: Callable[[str], int], now_s: float
-    ) -> _Request:
+    def choose[RequestT: Request](
+        self, requests: Sequence[RequestT], held: Callable[[str], int], now_s: float
+    ) -> RequestT:
         """Returns the request that gets the next slot.
 
         Args:
@@ -106,9 +103,9 @@ class QueueOrder:
         of_caller = self._due(of_user, of_user[0].scope[:1], held, now_s)
         return _by_age(of_caller, self.patient_after_s(of_caller[0].scope, now_s), now_s)
 
-    def _due(
-        self, requests: Sequence[_Request], scope: Scope, held: Callable[[str], int], now_s: float
-    ) -> list[_Request]:
+    def _due[RequestT: Request](
+        self, requests: Sequence[RequestT], scope: Scope, held: Callable[[str], int], now_s: float
+    ) -> list[RequestT]:
         """Returns the requests of that user, or that name of a user, whose turn it is."""
         level = len(scope)
         counts = [held(request.scope[level]) for request in requests]
@@ -121,7 +118,7 @@ class QueueOrder:
         # a new request.
         if patient_after_s := self.patient_after_s(scope, now_s):
 
-            def last_turn_s(request: _Request) -> float:
+            def last_turn_s(request: RequestT) -> float:
                 turn_s = self._turns_s.get(request.scope[: level + 1], -math.inf)
                 return turn_s if now_s - turn_s < patient_after_s else -math.inf
 
@@ -132,7 +129,9 @@ class QueueOrder:
         return [request for request in requests if request.scope[level] == chosen.scope[level]]
 
 
-def _by_age(requests: Sequence[_Request], patient_after_s: float, now_s: float) -> _Request:
+def _by_age[RequestT: Request](
+    requests: Sequence[RequestT], patient_after_s: float, now_s: float
+) -> RequestT:
     """Returns the oldest request if its client has proved patient, and else the newest."""
     oldest = min(requests, key=lambda request: request.joined_s)
     if now_s - oldest.joined_s >= patient_after_s:

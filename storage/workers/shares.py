@@ -16,7 +16,7 @@ import dataclasses
 import math
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.queue_order import QueueOrder, Scope
@@ -24,7 +24,6 @@ from quorepo.storage.workers.queue_order import QueueOrder, Scope
 _FOR_OTHERS: Final = 4  # one slot in a line of so many is left to others
 _BEFORE_NAME: Final = "\n"
 
-_Slot = TypeVar("_Slot")
 
 _is_admitted = contextvars.ContextVar("is_admitted", default=False)
 
@@ -132,11 +131,11 @@ NO_HOOKS: Final = LineHooks()
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class Waiter(Generic[_Slot]):
+class Waiter[Slot]:
     """A caller's queued request for a slot. Times are by the loop's clock."""
 
     caller: str
-    given: asyncio.Future[_Slot]
+    given: asyncio.Future[Slot]
     scope: Scope
     joined_s: float
     about: str = ""  # helps the owner of the line to choose a slot
@@ -146,15 +145,15 @@ class Waiter(Generic[_Slot]):
     behind: Scope = ()  # the requests that kept it waiting
 
 
-class _CallerQueue(Generic[_Slot]):
+class _CallerQueue[Slot]:
     """One caller's waiters in a line, in order of arrival."""
 
     def __init__(self) -> None:
-        self.waiters: collections.OrderedDict[Waiter[_Slot], None] = collections.OrderedDict()
+        self.waiters: collections.OrderedDict[Waiter[Slot], None] = collections.OrderedDict()
         # When the caller, and any name of its user, last freed a slot.
         self.caller_ended_s = self.user_ended_s = -math.inf
 
-    def ends(self, among: Callable[[Waiter[_Slot]], bool] | None) -> list[Waiter[_Slot]]:
+    def ends(self, among: Callable[[Waiter[Slot]], bool] | None) -> list[Waiter[Slot]]:
         """Returns the oldest and the newest of the waiters that `among` accepts."""
         found = []
         for waiters in (self.waiters, reversed(self.waiters)):
@@ -166,14 +165,14 @@ class _CallerQueue(Generic[_Slot]):
                 break
         return found
 
-    def ahead_of(self, waiter: Waiter[_Slot]) -> Scope:
+    def ahead_of(self, waiter: Waiter[Slot]) -> Scope:
         """Returns the narrowest scope whose requests were served while the waiter waited."""
         if self.caller_ended_s > waiter.joined_s:
             return waiter.scope
         return waiter.scope[:1] if self.user_ended_s > waiter.joined_s else ()
 
 
-class Line(Generic[_Slot]):
+class Line[Slot]:
     """A fair queue for slots: the waiting user that holds the fewest slots is next."""
 
     def __init__(
@@ -189,31 +188,31 @@ class Line(Generic[_Slot]):
         self._on_refusal = on_refusal
         self._hooks = hooks
         self._order = QueueOrder()
-        self._queues: dict[str, _CallerQueue[_Slot]] = {}  # in the order of their callers' turns
+        self._queues: dict[str, _CallerQueue[Slot]] = {}  # in the order of their callers' turns
         self.held = _Tally()
         self.length = 0
 
     @property
-    def waiting(self) -> list[Waiter[_Slot]]:
+    def waiting(self) -> list[Waiter[Slot]]:
         """All waiters."""
         return [waiter for queue in self._queues.values() for waiter in queue.waiters]
 
-    def join(self, caller: str, about: str = "") -> Waiter[_Slot]:
+    def join(self, caller: str, about: str = "") -> Waiter[Slot]:
         """Adds a new waiter at the end of the line."""
-        given: asyncio.Future[_Slot] = asyncio.get_running_loop().create_future()
+        given: asyncio.Future[Slot] = asyncio.get_running_loop().create_future()
         scope = user_of(caller), caller
         waiter = Waiter(caller, given, scope, _now_s(), about, _is_admitted.get())
         self.add(waiter)
         return waiter
 
-    def add(self, waiter: Waiter[_Slot]) -> None:
+    def add(self, waiter: Waiter[Slot]) -> None:
         """Adds a waiter at the end of the line. It may wait in another line too."""
         if waiter.caller not in self._queues:
             self._queues[waiter.caller] = _CallerQueue()
         self._queues[waiter.caller].waiters[waiter] = None
         self.length += 1
 
-    def check_capacity(self, waiter: Waiter[_Slot], what: str) -> None:
+    def check_capacity(self, waiter: Waiter[Slot], what: str) -> None:
         """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
         in the message."""
         if waiter.given.done() or waiter.is_admitted:
@@ -232,7 +231,7 @@ class Line(Generic[_Slot]):
             self._on_refusal()
             raise Unavailable(why, next_step="try again in a few seconds, or try another node")
 
-    def leave(self, waiter: Waiter[_Slot]) -> None:
+    def leave(self, waiter: Waiter[Slot]) -> None:
         """Removes the waiter from the line, if it is there."""
         queue = self._queues.get(waiter.caller)
         if queue is None or waiter not in queue.waiters:
@@ -248,8 +247,8 @@ class Line(Generic[_Slot]):
     def first(
         self,
         has_capacity: Callable[[str], bool] | None = None,
-        among: Callable[[Waiter[_Slot]], bool] | None = None,
-    ) -> Waiter[_Slot] | None:
+        among: Callable[[Waiter[Slot]], bool] | None = None,
+    ) -> Waiter[Slot] | None:
         """Returns the waiter that gets the next slot, or None. Users with fewer slots go first.
 
         `has_capacity` filters the callers, and `among` the waiters.
@@ -268,13 +267,13 @@ class Line(Generic[_Slot]):
             chosen = self._order.choose(waiters, self.held.of, _now_s())
         return chosen if self.held.of(user_of(chosen.caller)) < self._each_max else None
 
-    def next(self) -> Waiter[_Slot] | None:
+    def next(self) -> Waiter[Slot] | None:
         """Gives a slot to the first waiter; None if no waiter may have one."""
         if (chosen := self.first()) is not None:
             self.take(chosen)
         return chosen
 
-    def take(self, waiter: Waiter[_Slot]) -> None:
+    def take(self, waiter: Waiter[Slot]) -> None:
         """Gives the waiter a slot."""
         waiter.started_s = _now_s()
         waiter.behind = self._queues[waiter.caller].ahead_of(waiter)
@@ -285,7 +284,7 @@ class Line(Generic[_Slot]):
         self.leave(waiter)
         self.held.add(waiter.caller, 1)
 
-    def ended(self, waiter: Waiter[_Slot], *, has_timed_out: bool = False) -> None:
+    def ended(self, waiter: Waiter[Slot], *, has_timed_out: bool = False) -> None:
         """Frees the waiter's slot, and moves its caller behind all others.
 
         The holder's own task should call this, so that the line notices if the client has left.
@@ -308,7 +307,7 @@ class Line(Generic[_Slot]):
             if name == waiter.caller:
                 queue.caller_ended_s = now_s
 
-    def _overtakes(self, waiter: Waiter[_Slot]) -> bool:
+    def _overtakes(self, waiter: Waiter[Slot]) -> bool:
         """Returns whether the waiter, which has just got its slot, got it for being new."""
         waited_s = waiter.started_s - waiter.joined_s
         if waited_s >= self._order.patient_after_s(waiter.scope, waiter.started_s):

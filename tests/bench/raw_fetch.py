@@ -257,7 +257,7 @@ def family(pid: int) -> list[int]:
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = stat.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         children.setdefault(int(fields[1]), []).append(int(stat.parent.name))
     found = [pid]
@@ -279,7 +279,7 @@ def cpu_seconds(pids: Sequence[int], *, own: bool = True) -> float:
     for pid in pids:
         try:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         ticks += sum(int(value) for value in fields[11 if own else 13 : 15])
     return ticks / _TICKS_PER_S
@@ -303,7 +303,7 @@ def anonymous_bytes(pids: Sequence[int]) -> int:
             for line in Path(f"/proc/{pid}/status").read_text().splitlines():
                 if line.startswith("RssAnon:"):
                     total += int(line.split()[1]) * 1024
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
     return total
 

@@ -69,7 +69,7 @@ class Clients:
                 connection.request("POST", f"/{PATH}/git-receive-pack", body, headers)
                 response = connection.getresponse()
                 answer = response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 connection.close()
                 self.failed += 1
                 continue

@@ -72,7 +72,7 @@ def alike(expected: Any, told: Any) -> bool:
         return (
             isinstance(told, list)
             and len(expected) == len(told)
-            and all(map(alike, expected, told))
+            and all(map(alike, expected, told, strict=True))
         )
     if isinstance(expected, str):
         pattern = ".*".join(map(re.escape, expected.split("…")))

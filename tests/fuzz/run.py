@@ -68,7 +68,7 @@ class Run:
         self.executions[name.decode()] += 1
         try:
             self._targets[name](content)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException as error:  # a panic in Rust is no Exception
             if type(error) not in self._refusals:

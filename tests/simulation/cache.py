@@ -10,7 +10,7 @@ import contextlib
 import sqlite3
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from prometheus_client import CollectorRegistry
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from simulation.tier import Tier
 
 GROUP, CLUSTER = 1, "simulated"
-T = TypeVar("T")
 
 _METRICS = ClusterMetrics(CollectorRegistry())
 _ROOMY = SimpleNamespace(
@@ -130,7 +129,7 @@ class Cache:
 
     # ---- what the product's parts ask for
 
-    def read(self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
         return self._node.packs.read(function)
 
     def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:

@@ -14,7 +14,7 @@ import random
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from support.state.state_log import pack_table
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from simulation.node import Node
 
 
-T = TypeVar("T")
 _NAMED = "SELECT digest FROM packs WHERE repository_id = ?"
 _INDEX_BYTES_MIN = 1100  # a real one begins with 256 numbers
 
@@ -145,7 +144,7 @@ class PackFiles:
                 self._node.disk.put(str(path), data)
             self.held.add(group, digest)
 
-    def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """From the state of the storage group, like the next three. A new connection is slow."""
         return function(self.stores[1]._connection)
 

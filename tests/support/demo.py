@@ -51,7 +51,7 @@ class DemoNode:
     def alive(self) -> bool:
         try:
             stat = Path(f"/proc/{self.pid}/stat").read_text()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return False
         return stat.rpartition(")")[2].split()[0] != "Z"
 
@@ -359,7 +359,7 @@ def has_ended(pid: int) -> bool:
     """Not by a pidfd, which conda-forge's Python lacks. A zombie's threads may still hold files."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return "State:\tZ" in status and "Threads:\t1\n" in status
 

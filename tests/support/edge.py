@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
@@ -26,8 +26,6 @@ from support.waiting import eventually
 
 TOKEN = "a-token-for-tests-only"
 
-_T = TypeVar("_T")
-
 
 @dataclasses.dataclass
 class EdgeUnderTest:
@@ -40,7 +38,7 @@ class EdgeUnderTest:
     def url(self, path: str, token: str = TOKEN) -> str:
         return f"http://admin:{token}@{self.address}/{path}"
 
-    def do(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def do[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine in the edge's loop."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(timeout=60)
 
@@ -142,7 +140,7 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
     thread = threading.Thread(target=loop.run_forever, name="edge")
     thread.start()
 
-    def do(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def do[T](coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, loop).result(timeout=60)
 
     stack = contextlib.AsyncExitStack()

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -33,8 +33,6 @@ from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
 from support.waiting import PATIENCE_S
 
-_Detail = TypeVar("_Detail", bound=Message)
-
 
 class Refused(Exception):
     """A call's rich error."""
@@ -56,7 +54,7 @@ class Refused(Exception):
         made.text, made.status = status.message, status
         return made
 
-    def detail(self, kind: type[_Detail]) -> _Detail:
+    def detail[Detail: Message](self, kind: type[Detail]) -> Detail:
         for packed in self.status.details:
             found = kind()
             if packed.Unpack(found):

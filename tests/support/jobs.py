@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.storage.operations.merging import Merge, Pick, Rebase
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import decode, encode
 from quorepo.storage.workers.jobs import Job, JobContext, Order
-
-_T = TypeVar("_T")
 
 
 class UnknownJob(Job[None]):
@@ -28,12 +26,12 @@ def merge_operation(kind: str, person: bytes, message: bytes, **spec: Any) -> Me
     return operation(author=person, committer=person, message=message, **spec)
 
 
-def sent(value: _T) -> _T:
+def sent[T](value: T) -> T:
     """The value as the other process reads it."""
     return decode(encode(value), type(value))
 
 
-def run_job(job: Job[_T], repository: PackSetDescription) -> _T:
+def run_job[T](job: Job[T], repository: PackSetDescription) -> T:
     """Runs a job here. The job and its result are encoded and decoded as for a worker."""
     order = sent(Order.of(job, repository))
     result = order.decode_job(encode(job)).run(JobContext(order.whole_repository({})))

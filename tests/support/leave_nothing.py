@@ -48,7 +48,7 @@ def _has_ended(pid: int) -> bool:
     """Is it gone, or does it only wait for its parent to take note?"""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

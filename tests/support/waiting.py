@@ -6,9 +6,6 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # Longer than anything takes that does not hang, on a machine that has other work too: no test fails
 # for being slow.
@@ -19,7 +16,7 @@ _PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 0.5
 _SLOWNESS = 4
 
 
-def eventually(probe: Callable[[], T], *, timeout_s: float = 60.0, what: str = "") -> T:
+def eventually[T](probe: Callable[[], T], *, timeout_s: float = 60.0, what: str = "") -> T:
     """The first truthy value of `probe`; fails with the last value or error when there is none.
 
     `timeout_s` is more than it takes on two idle cores; slower machines are given more.

@@ -26,7 +26,7 @@ MAKE = ["make", f"--directory={ROOT}", f"VENV={sys.prefix}", f"--old-file={sys.p
 def command_line(pid):
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

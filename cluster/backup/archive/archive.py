@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from google.protobuf.message import DecodeError, Message
 
@@ -19,10 +19,6 @@ MARKS = "marks"
 TIER_ID = "tier"  # the object by which a tier differs from an archive
 _PURGES = "purges"
 _FOLDERS = ("timelines", "log", "packs", "lfs", "states", "verifications", "leases", MARKS, _PURGES)
-
-M = TypeVar("M", bound=Message)
-A = TypeVar("A")
-B = TypeVar("B")
 
 
 class Archive:
@@ -68,7 +64,7 @@ class Archive:
         stored = self.bucket.get(name)
         return None if stored is None else self.sealer.open(name, stored)
 
-    def record(self, name: str, kind: type[M]) -> M | None:
+    def record[M: Message](self, name: str, kind: type[M]) -> M | None:
         """Reads an object as a protobuf message; None if it does not exist."""
         body = self.read(name)
         try:
@@ -116,7 +112,7 @@ class Archive:
         return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
 
 
-def parallel_map(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
+def parallel_map[A, B](work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
     """Maps `work` over `items` in `width` threads, in order, to hide a store's latency.
 
     Each call may hold an object of several MiB, so work on several objects takes a smaller width.

@@ -157,7 +157,7 @@ class ArchivedLog:
 
     def walk(
         self, after: int, hint: int = 0, listed: list[int] | None = None
-    ) -> Generator[archive_pb2.Segment | Hole, None, None]:
+    ) -> Generator[archive_pb2.Segment | Hole]:
         """Yields all segments with entries after index `after`, and the holes between them.
 
         A segment may begin with entries that came before. Each segment gives the name of the next,

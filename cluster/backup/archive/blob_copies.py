@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from quorepo.cluster.backup.archive.archive import A, Archive, B, parallel_map
+from quorepo.cluster.backup.archive.archive import Archive, parallel_map
 from quorepo.cluster.backup.archive.derived_piece import upload_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.internal.v1 import archive_pb2, log_pb2
@@ -148,7 +148,7 @@ def upload_packs(
     return [key for key in by_size(lost, packs, lambda item: item[1]) if key]
 
 
-def by_size(
+def by_size[A, B](
     work: Callable[[A], B], items: Sequence[A], pack_of: Callable[[A], log_pb2.PackAddition]
 ) -> Iterator[B]:
     """Maps `work` over packs in parallel: many small ones at a time, then a few large ones."""

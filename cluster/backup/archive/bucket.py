@@ -204,7 +204,7 @@ class Bucket:
             failpoint("archive.create.before")
             try:
                 self._put(name, data, overwrite=False)
-            except (AlreadyExistsError, PreconditionError):
+            except AlreadyExistsError, PreconditionError:
                 # S3 also answers so while a rival's write is under way, which may still fail.
                 if self.exists(name):
                     return False

@@ -123,7 +123,7 @@ class Sealer:
             )
         try:
             return cipher.decrypt(body[_KEY_ID_BYTES:start], body[start:], name.encode() + head)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise ArchiveDamaged(f"{name} is damaged: it was changed after encryption") from None
 
 

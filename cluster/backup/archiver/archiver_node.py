@@ -12,7 +12,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 
@@ -35,8 +35,6 @@ _CALL_TIMEOUT_S = 30.0
 _READ_INDEX_TIMEOUT_MS = 5000
 _PROPOSE_TIMEOUT_MS = 10_000
 _BUSY_TIMEOUT_S = 5.0
-
-T = TypeVar("T")
 
 
 class CoreAway(Unavailable):
@@ -122,7 +120,7 @@ class OwnNode:
             for index, one in enumerate(answer.entries, first)
         ]
 
-    def read(self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
+    def read[T](self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
         """Calls `function` with a read-only connection to the group's state; returns its result.
 
         Raises DamagedState.
@@ -191,7 +189,7 @@ class OwnNode:
         yield from pack_copies(layout, digest)
 
 
-def _call(method: Callable[..., T], request: Any) -> T:
+def _call[T](method: Callable[..., T], request: Any) -> T:
     try:
         return method(request, timeout=_CALL_TIMEOUT_S)
     except grpc.RpcError as error:

@@ -52,7 +52,7 @@ class StoreProbe:
         self._overdue_at = self._monotonic() + _OVERDUE_S
         try:
             passed = self._sees_base(groups[0].progress.base_name)
-        except (QuorepoError, OSError):  # the task that is late reports the cause
+        except QuorepoError, OSError:  # the task that is late reports the cause
             passed = False
         self._result = archiver_pb2.StoreProbe(passed=passed, failed=not passed)
         self._overdue_at = math.inf

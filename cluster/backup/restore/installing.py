@@ -79,7 +79,7 @@ def install_packs(
             failpoint("restore.install.before_link")
             try:
                 share(source, target, layout.copies)
-            except (FileNotFoundError, FileExistsError):
+            except FileNotFoundError, FileExistsError:
                 if not target.exists():
                     held.append(
                         RepositoryPacks(place.repository_id, place.object_format, {place.digest})

@@ -169,7 +169,7 @@ class LongestLog(ScratchState):
         assert self._log is not None
         try:
             rebuilt = rebuild(self._log, self.path.with_name("base"))
-        except (ArchiveDamaged, NotFound):
+        except ArchiveDamaged, NotFound:
             return None  # the callers report the entries or packs that stay missing
         self._stack.callback(rebuilt.close)
         return rebuilt

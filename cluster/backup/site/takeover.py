@@ -237,7 +237,7 @@ class Takeover:
         )
         try:
             supersede(self._archive, timeline, say, self._settings.lease_s)
-        except (ArchiveUnavailable, ArchiveUnusable):
+        except ArchiveUnavailable, ArchiveUnusable:
             if not self._is_retry:
                 Recovering.remove(self._data_dir)  # nothing is claimed, so the node may start
             raise

@@ -91,7 +91,7 @@ def tips_since_prune(
 
 def changes_before(
     connection: Connection, repository_id: str, counter: int, position: int
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Rows of (counter, position, name, old, new, time_ms, actor, log index), the newest first."""
     rows = connection.execute(
         "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"

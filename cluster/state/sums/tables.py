@@ -109,7 +109,7 @@ class SummedTable:
 
     def is_key(self, prefix: Row) -> bool:
         """Returns whether values have the types of the key's first columns."""
-        return all(map(isinstance, prefix, self._key_types))
+        return all(map(isinstance, prefix, self._key_types, strict=False))
 
     def first_key(self, prefix: Key) -> Key:
         """Returns the lowest key that begins with `prefix`."""
@@ -132,7 +132,9 @@ class SummedTable:
     def sum_of(self, encoded: Sequence[bytes]) -> Sum:
         """Returns the sum of `hash_of` over rows, without a Python call for each."""
         crcs = list(map(zlib.crc32, encoded, itertools.repeat(self._crc_start)))
-        return Sum(sum(map(operator.mul, crcs, crcs)) % HASH_MODULUS, sum(map(len, encoded)))
+        return Sum(
+            sum(map(operator.mul, crcs, crcs, strict=True)) % HASH_MODULUS, sum(map(len, encoded))
+        )
 
 
 def summed_tables(state_format: int | None = None) -> dict[str, SummedTable]:

@@ -139,7 +139,7 @@ def load_contexts() -> Contexts:
             for name, entry in content["contexts"].items()
         }
         return Contexts(contexts, content["current"])
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return Contexts({})
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise Failure(

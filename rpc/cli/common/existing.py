@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import click
@@ -14,8 +13,6 @@ from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.common.units import DAY_S
 from quorepo.storage.certainty import with_conclusion
 
-_Made = TypeVar("_Made")
-_Found = TypeVar("_Found")
 Comparison = Mapping[str, tuple[object, object]]  # by setting: the stored and the requested value
 UNCHANGED = with_conclusion("already exists")
 
@@ -26,12 +23,12 @@ exist_ok_option = click.option(
 )
 
 
-def create_or_find(
+def create_or_find[Made, Found](
     what: str,
     exist_ok: bool,
-    create: Callable[[], _Made],
-    find: Callable[[], Iterable[tuple[_Found, Comparison]]],
-) -> tuple[_Made | _Found, bool]:
+    create: Callable[[], Made],
+    find: Callable[[], Iterable[tuple[Found, Comparison]]],
+) -> tuple[Made | Found, bool]:
     """Returns the new or the existing thing, and whether it existed.
 
     `find` yields the candidates. If a concurrent command wins, `create` must raise AlreadyExists.
@@ -57,7 +54,9 @@ def create_or_find(
     return found, True
 
 
-def _find_same(what: str, find: Callable[[], Iterable[tuple[_Found, Comparison]]]) -> _Found | None:
+def _find_same[Found](
+    what: str, find: Callable[[], Iterable[tuple[Found, Comparison]]]
+) -> Found | None:
     from quorepo import errors
 
     differences: list[str] = []

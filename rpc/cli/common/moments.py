@@ -123,7 +123,7 @@ def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = Fals
         return parse_date(words, now.astimezone().date())
     except Unclear as error:
         raise ValueError(f"{text!r} {error}") from None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError(
             f"{text!r} is not a valid time; write 2h, '10min ago', '6mo ago', yesterday, "
             "2030-01-31, 2030-01-31T14:00Z, or a date as git log prints it"

@@ -88,7 +88,7 @@ def _publish(pending: Path, path: Path, token: str) -> None:
     try:
         try:
             os.link(pending, path)  # unlike a rename, it never replaces a file
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             if _read(path) != token:  # else a concurrent run was first
                 raise
         pending.unlink(missing_ok=True)

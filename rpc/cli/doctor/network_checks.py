@@ -73,7 +73,7 @@ def other_nodes(machine: Machine) -> list[Other]:
     with contextlib.closing(reader):
         try:
             rows = reader.nodes()
-        except (QuorepoError, FatalError, sqlite3.Error, OSError):  # a disk that can't be written
+        except QuorepoError, FatalError, sqlite3.Error, OSError:  # a disk that can't be written
             rows = []
     if rows:
         return [Other(row.name, row.peer_address, row) for row in rows if row.name != own]

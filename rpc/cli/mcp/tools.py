@@ -7,7 +7,7 @@ import io
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from mcp.server.mcpserver.exceptions import ToolError
 from pydantic import Field, NonNegativeInt
@@ -28,8 +28,6 @@ from quorepo.types import (
     Resolved,
     Signature,
 )
-
-_Row = TypeVar("_Row")
 
 _PAGE_ROWS = 100
 _PAGE_COMMITS = 20
@@ -267,7 +265,7 @@ class Writes:
         try:
             try:
                 made = send_edits()
-            except (ToolError, NotFound):
+            except ToolError, NotFound:
                 if request_id:
                     # The first attempt may have replaced the text. No path can be deleted twice, so
                     # this request only finds out whether the id was used.
@@ -400,7 +398,7 @@ def _resolutions(choices: Choices, read: Callable[[str], bytes]) -> Iterator[Res
         yield Resolution(path, "delete") if text is None else Resolution(path, "content", text)
 
 
-def _page(rows: Listing[_Row], token: str, show: Callable[[_Row], Answer]) -> Answer:
+def _page[Row](rows: Listing[Row], token: str, show: Callable[[Row], Answer]) -> Answer:
     page = next(rows.pages(token))
     return {"items": [show(row) for row in page.items], "next_page": page.next_token or None}
 
@@ -515,7 +513,7 @@ def _first_answer(
     for base in bases:
         try:
             return send_edits(base)
-        except (ToolError, NotFound):
+        except ToolError, NotFound:
             continue
         except ApiError as error:
             if _REUSED not in error.metadata:

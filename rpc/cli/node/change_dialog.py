@@ -258,7 +258,7 @@ def _ask(client: Client, change: Any) -> Any:
 
     try:
         return client.call(cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id))
-    except (errors.Unavailable, errors.NotFound):
+    except errors.Unavailable, errors.NotFound:
         return None
     except errors.ApiError as error:  # the caller's token has ended, for example
         raise _still_running(change, split_message(error)[0]) from error

@@ -55,7 +55,7 @@ class LiveAccess:
         try:
             for grant in self.client.access.list(top):
                 roles.setdefault(grant.path, {})[grant.subject] = grant.role
-        except (errors.PermissionDenied, errors.NotFound):
+        except errors.PermissionDenied, errors.NotFound:
             return None
         return roles
 

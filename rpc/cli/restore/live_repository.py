@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from quorepo import Client, errors
 from quorepo.types import Repository
 
 _BATCH_MAX = 1000
-
-T = TypeVar("T")
 
 
 def live_repository(client: Client, path: str) -> Repository | None:
@@ -51,7 +48,7 @@ def lacking_objects(client: Client, path: str, oids: Iterable[str]) -> set[str]:
     return lacking
 
 
-def in_batches(call: Callable[[Sequence[T]], object], items: Sequence[T]) -> None:
+def in_batches[T](call: Callable[[Sequence[T]], object], items: Sequence[T]) -> None:
     """Halves the batches until they fit the node's limits, which a client cannot read."""
     done, size = 0, min(len(items), _BATCH_MAX)
     while done < len(items):

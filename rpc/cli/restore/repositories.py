@@ -127,7 +127,7 @@ def _catch_up(client: Client, url: StoreUrl, at: datetime | None) -> None:
         behind_s = math.inf if status.behind_s is None else status.behind_s
         if is_its_archive and behind_s and age_s <= behind_s + _CLOCK_SKEW_S:
             client.backup.now(timeout_s=_CATCH_UP_S)
-    except (errors.PermissionDenied, errors.Unauthenticated):
+    except errors.PermissionDenied, errors.Unauthenticated:
         return  # the plan says what the archive cannot know
     except errors.ApiError as error:
         note(f"warning: the archive may lack the latest changes: {_failure(error).message}")

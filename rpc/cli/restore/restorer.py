@@ -116,7 +116,7 @@ class Restorer:
             self.plan.notes += [f"warning: {warning}" for warning in renamed.warnings]
         except _BREAKS:
             raise
-        except (Rejected, errors.ApiError):
+        except Rejected, errors.ApiError:
             self._drop(path)
             raise
 

@@ -109,7 +109,7 @@ class Calls:
         *more: Message,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yields the answers of a streaming call. `more` are further messages of the request."""
         method = requests.method_of(request)
         first = self._prepared(method, request, consistency)
@@ -134,7 +134,7 @@ class Calls:
         repeatable: bool = True,
         requires_revision: bool = False,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
@@ -153,7 +153,7 @@ class Calls:
 
     async def follow(
         self, request: Message, *, timeout_s: float | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yields the messages of an endless stream. After a break it continues from the last
         `cursor`, on any node.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncGenerator, Callable, Iterable
 from datetime import UTC
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -14,24 +14,21 @@ from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.types import Page
 
-_Row = TypeVar("_Row")
-_Answer = TypeVar("_Answer", bound=Message)
-
 # Callers often stop within the short first page. The others are served faster by large pages.
 _LATER_PAGE_SIZE = 1000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PagedCall(Generic[_Answer, _Row]):
+class PagedCall[Answer: Message, Row]:
     """A method of the API that answers in pages."""
 
     calls: Calls
-    kind: type[_Answer]  # gives `rows` its type
+    kind: type[Answer]  # gives `rows` its type
     request: Callable[[], Any]  # called for the first page: a listing raises only when it is read
-    rows: Callable[[_Answer], Iterable[_Row]]
+    rows: Callable[[Answer], Iterable[Row]]
     consistency: Consistency | None = None
 
-    async def pages(self, token: str, later_size: int = 0) -> AsyncGenerator[Page[_Row], None]:
+    async def pages(self, token: str, later_size: int = 0) -> AsyncGenerator[Page[Row]]:
         """Yields pages. Those after the first have `later_size`, unless the request has a size."""
         request = self.request()
         request.page_token = token
@@ -45,13 +42,13 @@ class PagedCall(Generic[_Answer, _Row]):
         if page.truncated_by:  # no other listing is ever cut
             raise codecs.limit_met("the list of changed paths", page.truncated_by)
 
-    async def all_rows(self) -> AsyncGenerator[_Row, None]:
+    async def all_rows(self) -> AsyncGenerator[Row]:
         """The rows of all pages."""
         async for page in self.pages("", _LATER_PAGE_SIZE):
             for row in page.items:
                 yield row
 
-    async def _page(self, request: Any) -> Page[_Row]:
+    async def _page(self, request: Any) -> Page[Row]:
         answer = await self.calls.unary(request, consistency=self.consistency)
         truncated_by = getattr(answer, "truncated_by", "")
         is_cut = hasattr(answer, "cut_time") and answer.HasField("cut_time")
@@ -59,14 +56,14 @@ class PagedCall(Generic[_Answer, _Row]):
         return Page(tuple(self.rows(answer)), answer.next_page_token, truncated_by, cut_time)
 
 
-class Listing(AsyncGenerator[_Row, None]):
+class Listing[Row](AsyncGenerator[Row]):
     """A generator of rows that asks for each page when it gets there."""
 
-    def __init__(self, call: PagedCall[Any, _Row]) -> None:
+    def __init__(self, call: PagedCall[Any, Row]) -> None:
         self._call = call
         self._rows = call.all_rows()
 
-    def pages(self, token: str | None = None) -> AsyncGenerator[Page[_Row], None]:
+    def pages(self, token: str | None = None) -> AsyncGenerator[Page[Row]]:
         """The pages, one call each, however many rows were read. There is at least one page.
 
         Args:
@@ -78,13 +75,13 @@ class Listing(AsyncGenerator[_Row, None]):
         """
         return self._call.pages(token or "")
 
-    async def __anext__(self) -> _Row:
+    async def __anext__(self) -> Row:
         return await self._rows.__anext__()
 
-    async def asend(self, value: None, /) -> _Row:
+    async def asend(self, value: None, /) -> Row:
         return await self._rows.asend(value)
 
-    async def athrow(self, *error: Any) -> _Row:
+    async def athrow(self, *error: Any) -> Row:
         return await self._rows.athrow(*error)
 
     async def aclose(self) -> None:

@@ -109,7 +109,7 @@ class Calls:
         *more: Message,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yields the answers of a streaming call. `more` are further messages of the request."""
         method = requests.method_of(request)
         first = self._prepared(method, request, consistency)
@@ -133,7 +133,7 @@ class Calls:
         repeatable: bool = True,
         requires_revision: bool = False,
         timeout_s: float | None = None,
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
@@ -150,9 +150,7 @@ class Calls:
                     self._session.learn(method, header, answer)
                     yield answer
 
-    def follow(
-        self, request: Message, *, timeout_s: float | None = None
-    ) -> Generator[Any, None, None]:
+    def follow(self, request: Message, *, timeout_s: float | None = None) -> Generator[Any]:
         """Yields the messages of an endless stream. After a break it continues from the last
         `cursor`, on any node.
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Generator, Iterable
 from datetime import UTC
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -15,24 +15,21 @@ from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import Page
 
-_Row = TypeVar("_Row")
-_Answer = TypeVar("_Answer", bound=Message)
-
 # Callers often stop within the short first page. The others are served faster by large pages.
 _LATER_PAGE_SIZE = 1000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class PagedCall(Generic[_Answer, _Row]):
+class PagedCall[Answer: Message, Row]:
     """A method of the API that answers in pages."""
 
     calls: Calls
-    kind: type[_Answer]  # gives `rows` its type
+    kind: type[Answer]  # gives `rows` its type
     request: Callable[[], Any]  # called for the first page: a listing raises only when it is read
-    rows: Callable[[_Answer], Iterable[_Row]]
+    rows: Callable[[Answer], Iterable[Row]]
     consistency: Consistency | None = None
 
-    def pages(self, token: str, later_size: int = 0) -> Generator[Page[_Row], None, None]:
+    def pages(self, token: str, later_size: int = 0) -> Generator[Page[Row]]:
         """Yields pages. Those after the first have `later_size`, unless the request has a size."""
         request = self.request()
         request.page_token = token
@@ -46,12 +43,12 @@ class PagedCall(Generic[_Answer, _Row]):
         if page.truncated_by:  # no other listing is ever cut
             raise codecs.limit_met("the list of changed paths", page.truncated_by)
 
-    def all_rows(self) -> Generator[_Row, None, None]:
+    def all_rows(self) -> Generator[Row]:
         """The rows of all pages."""
         for page in self.pages("", _LATER_PAGE_SIZE):
             yield from page.items
 
-    def _page(self, request: Any) -> Page[_Row]:
+    def _page(self, request: Any) -> Page[Row]:
         answer = self.calls.unary(request, consistency=self.consistency)
         truncated_by = getattr(answer, "truncated_by", "")
         is_cut = hasattr(answer, "cut_time") and answer.HasField("cut_time")
@@ -59,14 +56,14 @@ class PagedCall(Generic[_Answer, _Row]):
         return Page(tuple(self.rows(answer)), answer.next_page_token, truncated_by, cut_time)
 
 
-class Listing(Generator[_Row, None, None]):
+class Listing[Row](Generator[Row]):
     """A generator of rows that asks for each page when it gets there."""
 
-    def __init__(self, call: PagedCall[Any, _Row]) -> None:
+    def __init__(self, call: PagedCall[Any, Row]) -> None:
         self._call = call
         self._rows = call.all_rows()
 
-    def pages(self, token: str | None = None) -> Generator[Page[_Row], None, None]:
+    def pages(self, token: str | None = None) -> Generator[Page[Row]]:
         """The pages, one call each, however many rows were read. There is at least one page.
 
         Args:
@@ -78,13 +75,13 @@ class Listing(Generator[_Row, None, None]):
         """
         return self._call.pages(token or "")
 
-    def __next__(self) -> _Row:
+    def __next__(self) -> Row:
         return self._rows.__next__()
 
-    def send(self, value: None, /) -> _Row:
+    def send(self, value: None, /) -> Row:
         return self._rows.send(value)
 
-    def throw(self, *error: Any) -> _Row:
+    def throw(self, *error: Any) -> Row:
         return self._rows.throw(*error)
 
     def close(self) -> None:

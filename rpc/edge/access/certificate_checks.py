@@ -291,7 +291,7 @@ def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         # An old root's SHA-1, or a name in another encoding. Clients accept both.
         own = _extension(issuer, x509.SubjectKeyIdentifier)
         return own is None or _issuer_key_id(certificate) in (None, own.digest)

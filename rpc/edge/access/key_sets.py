@@ -91,6 +91,6 @@ def _object(content: bytes) -> dict[str, Any]:
     """Parses a JSON object; empty for anything else, so the caller names the missing member."""
     try:
         found = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return found if isinstance(found, dict) else {}

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.key_index import KeyIndex
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.storage.errors import Unavailable
 
-_T = TypeVar("_T")
 _HARMLESS = ("webhook ", "token add", "key add", "key renew", "sign-out ")
 _GRANTS = ("grant", "revoke", "revoke below", "user add")
 
@@ -24,20 +22,20 @@ def action_key(action: str, subject: str) -> str:
     return f"/{subject} {action}"
 
 
-class Rechecks(Generic[_T]):
+class Rechecks[T]:
     """Holds checked items until something changes that their rights depend on."""
 
     def __init__(self, directory: Directory, users_file: UsersFile, *ignored: str) -> None:
         """`ignored` has further actions of the access history that affect no item."""
         self._directory, self._users_file = directory, users_file
         self._ignored = _HARMLESS + ignored
-        self.held = KeyIndex[_T]()
-        self._expiries: dict[_T, int] = {}
+        self.held = KeyIndex[T]()
+        self._expiries: dict[T, int] = {}
         self._next_expiry_ms = math.inf
         self._index = 0
         self._local_facts: object = None
 
-    def hold(self, item: _T, subject: str, scopes: Iterable[str], expires_ms: int) -> None:
+    def hold(self, item: T, subject: str, scopes: Iterable[str], expires_ms: int) -> None:
         """Adds an item, with no `await` since its check. `subject` is a user or an issuer."""
         if not self.held.keys_of:
             self._local_facts = self._users_file.users, self._directory.is_stale
@@ -46,12 +44,12 @@ class Rechecks(Generic[_T]):
             self._expiries[item] = expires_ms
             self._next_expiry_ms = min(self._next_expiry_ms, expires_ms)
 
-    def discard(self, item: _T) -> None:
+    def discard(self, item: T) -> None:
         """Removes an item if it is present."""
         self.held.discard(item)
         self._expiries.pop(item, None)
 
-    def pop_due(self) -> set[_T]:
+    def pop_due(self) -> set[T]:
         """Removes and returns the items whose rights may have changed."""
         if not self.held.keys_of:
             return set()
@@ -64,7 +62,7 @@ class Rechecks(Generic[_T]):
             self.discard(item)
         return due
 
-    def _affected(self) -> set[_T]:
+    def _affected(self) -> set[T]:
         try:
             self._index, changes = self._directory.changes_after(self._index)
         except Unavailable:  # each item's check reports it

@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.callers import StoredResult, stored_at_ms
@@ -49,7 +49,6 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _LOOKUP_TIMEOUT_S = 1.0  # a node whose disk hangs must still refuse quickly
 
 
@@ -61,9 +60,9 @@ class Retries:
     reads: Reads
     visible_repositories: VisibleRepositories
 
-    async def serve(
-        self, handler: Callable[[], Awaitable[_T]], request: Any, ctx: RequestContext
-    ) -> _T:
+    async def serve[T](
+        self, handler: Callable[[], Awaitable[T]], request: Any, ctx: RequestContext
+    ) -> T:
         """Runs the handler of a request with a client's id, and again if it refuses a retry.
 
         The earlier attempt may have been applied while the handler ran, so the second run can give
@@ -74,7 +73,7 @@ class Retries:
         while True:
             try:
                 return await handler()
-            except (Unavailable, Unauthenticated, StaleReference):  # no retry causes these
+            except Unavailable, Unauthenticated, StaleReference:  # no retry causes these
                 raise
             except Rejected as error:
                 found = []

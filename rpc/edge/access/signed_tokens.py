@@ -10,7 +10,7 @@ import base64
 import functools
 import hmac
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Literal, TypeVar, cast, get_args
+from typing import Annotated, Any, Literal, cast, get_args
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -43,8 +43,6 @@ _VERIFIED_MAX = 10_000  # tokens whose signature need not be checked again
 _LONG_TOKENS_MAX = 256
 _YEAR_9999_S = 253_370_764_800
 
-_Claims = TypeVar("_Claims", bound=BaseModel)
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 
@@ -189,17 +187,17 @@ class Minted(BaseModel):
     rewinds: int = 0  # how often log time had been set back by then
 
 
-def cached_by_token(count: int) -> Callable[[_Function], _Function]:
+def cached_by_token[Function: Callable[..., Any]](count: int) -> Callable[[Function], Function]:
     """Caches a function of a token. It keeps few long ones, because anybody can send them."""
 
-    def decorate(function: _Function) -> _Function:
+    def decorate(function: Function) -> Function:
         of_short = functools.lru_cache(count)(function)
         of_long = functools.lru_cache(_LONG_TOKENS_MAX)(function)
 
         def cached(token: str | bytes, *rest: bytes) -> Any:
             return (of_short if len(token) <= SHORT_HEADER_CHARACTERS else of_long)(token, *rest)
 
-        return cast(_Function, cached)
+        return cast(Function, cached)
 
     return decorate
 
@@ -209,7 +207,7 @@ def issuer_of(token: bytes) -> str:
     """The claim `iss`, not yet verified. Raises Unauthenticated."""
     try:
         name = jwt.decode(token, options={"verify_signature": False}).get("iss")
-    except (jwt.DecodeError, RecursionError):
+    except jwt.DecodeError, RecursionError:
         raise Unauthenticated("the signed token cannot be decoded") from None
     except jwt.PyJWTError as error:  # such as an unknown extension in `crit`
         raise Unauthenticated(f"the signed token's header: {str(error)[:100]!a}") from None
@@ -278,7 +276,7 @@ def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
         raise InvalidArgument("this is a private key", next_step=next_step)
     try:
         key = serialization.load_pem_public_key(pem.encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise InvalidArgument("this is not a public key (PEM)", next_step=next_step) from None
     if isinstance(key, ed25519.Ed25519PublicKey):
         return key, _FOR_ED25519
@@ -289,9 +287,9 @@ def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
     raise InvalidArgument(f"the key must be Ed25519, P-256, or RSA of {_RSA_BITS_MIN} bits or more")
 
 
-def _verified(
-    token: bytes, key: Any, algorithms: Sequence[str], kind: type[_Claims]
-) -> _Claims | None:
+def _verified[Claims: BaseModel](
+    token: bytes, key: Any, algorithms: Sequence[str], kind: type[Claims]
+) -> Claims | None:
     """Verifies a token and returns its claims; None if this key has not signed it."""
     try:
         return kind.model_validate_json(_JWS.decode(token, key, algorithms))

@@ -254,7 +254,7 @@ def ssh_key(content: object, what: str) -> bytes:
         raise ValueError(f"{what} is a DSA key, which is no longer supported")
     try:
         key = load_ssh_public_key(line.encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ValueError(
             f"{what} is not a public key; expected a line as in ~/.ssh/id_ed25519.pub"
         ) from None

@@ -178,7 +178,7 @@ def _decode_line(line: bytes) -> Entry | None:
         return None
     try:
         return _decode(line)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

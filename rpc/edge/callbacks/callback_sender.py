@@ -20,7 +20,7 @@ import threading
 import unicodedata
 from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 from urllib.parse import SplitResult, quote, urlsplit
 from weakref import WeakValueDictionary
 
@@ -78,7 +78,6 @@ class Answer(BaseModel):
     message: Annotated[str | None, AfterValidator(_plain)] = ""
 
 
-_Answer = TypeVar("_Answer", bound=Answer)
 _Route = tuple[str, list[str]]  # a proxy's URL or "", and the allowed targets
 
 
@@ -140,14 +139,14 @@ class Sender:
         """Ends the threads."""
         self._threads.close(wait=False)
 
-    async def ask(
+    async def ask[AnswerT: Answer](
         self,
         callback: Callback,
         kind: Literal["push", "login", "rename"],
         repository: str,
         payload: Mapping[str, object],
-        expected: type[_Answer],
-    ) -> _Answer:
+        expected: type[AnswerT],
+    ) -> AnswerT:
         """Posts a request to a callback, and returns its parsed answer.
 
         Raises CallbackFailed, or plain Unavailable if the callback was not asked at all.
@@ -290,7 +289,7 @@ class Sender:
         try:
             async with asyncio.timeout(min(_SLOW_LOOKUP_S, timeout_s / 2) if last else None):
                 return await self._threads.run(lambda: self._prepare_and_remember(url))
-        except (TimeoutError, socket.gaierror):
+        except TimeoutError, socket.gaierror:
             with self._routes_lock:
                 last = self._routes.get(url.netloc)  # the lookup may have found the name gone
             if last is None:

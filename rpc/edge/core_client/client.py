@@ -14,7 +14,7 @@ import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -58,7 +58,6 @@ _ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
 # These commands only keep the two groups in step; none of them is the change that a client wants.
 _MERE_STEPS = ("reserve_path", "release_path", "bury_repository")
 
-_Response = TypeVar("_Response")
 LfsRequest = core_pb2.ReplicateLfsFilesRequest | core_pb2.ReplicateLfsUploadRequest
 
 
@@ -543,12 +542,12 @@ class CoreClient:
             return False
         return True
 
-    async def _until_answered(
+    async def _until_answered[Response](
         self,
-        call: Callable[[_Deadline], Awaitable[_Response]],
+        call: Callable[[_Deadline], Awaitable[Response]],
         timeout_s: float,
         pause_s: float = _RETRY_PAUSE_S,
-    ) -> _Response:
+    ) -> Response:
         """Repeats a harmless call until it is answered or the deadline is over."""
         deadline = _Deadline(timeout_s)
         while True:

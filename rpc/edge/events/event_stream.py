@@ -8,7 +8,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from sqlite3 import Connection
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -39,7 +39,6 @@ from quorepo.storage.errors import RepositoryNotFound
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import event_pb2
 
-_T = TypeVar("_T")
 _RefChange = tuple[int, bytes, bytes | None, bytes | None]  # position, name, old, new
 
 _CHANGES_PER_MESSAGE = 1000
@@ -175,7 +174,7 @@ class EventStream:
         self.has_more = len(changes) >= PAGE
         return changes, reached
 
-    async def _in_thread(self, function: Callable[[], _T]) -> _T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         async with self._turns:
             return await self._reads.states.in_thread(function)
 
@@ -195,13 +194,13 @@ class EventStream:
         check_kept(done, renames_cut(directory))
         return page
 
-    async def read(self, function: Callable[[Connection, Connection], _T]) -> _T:
+    async def read[T](self, function: Callable[[Connection, Connection], T]) -> T:
         """What `function(storage, directory)` reads, in a reader thread."""
         return await self._in_thread(
             lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
         )
 
-    async def _look_up(self, function: Callable[[Connection, Connection], _T]) -> _T:
+    async def _look_up[T](self, function: Callable[[Connection, Connection], T]) -> T:
         """Like `read`, for a few rows by key: a thread would cost more than the lookup."""
         ask = self._reads.states.right_now
         async with self._turns:

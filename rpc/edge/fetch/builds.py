@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -26,7 +26,6 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-_T = TypeVar("_T")
 Prepare = Callable[[Path], Awaitable[BuildPack]]  # returns the job that writes to this file
 
 
@@ -66,7 +65,7 @@ class Claim(Protocol):
 class Builds(Protocol):
     """The node's workers and fetch cache, as fetches use them."""
 
-    async def run(self, job: Job[_T], repository: PackSetDescription) -> _T:
+    async def run[T](self, job: Job[T], repository: PackSetDescription) -> T:
         """Waits for a fetch slot, and runs a job."""
 
     async def negotiate(
@@ -92,9 +91,9 @@ class EdgeBuilds:
     metrics: EdgeMetrics
     limits: StorageLimits
 
-    async def run(
-        self, job: Job[_T], repository: PackSetDescription, notify: Notify | None = None
-    ) -> _T:
+    async def run[T](
+        self, job: Job[T], repository: PackSetDescription, notify: Notify | None = None
+    ) -> T:
         # Only requests that need a worker take a slot: a hundred clients may wait for one build.
         async with self.slots.take():
             return await self.workers.run(job, repository, self.limits.worker_timeout_s, notify)

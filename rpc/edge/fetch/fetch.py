@@ -21,7 +21,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from quorepo.cluster.state.lookups.purges import last_erasure_index
 from quorepo.rpc.config.git_settings import GitSection
@@ -117,7 +116,6 @@ log = logging.getLogger(__name__)
 _PARSED_AT_ONCE_BYTES = 8 * 1024
 _FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
 _CHECKOUT_GRACE_S = 3600.0  # for which a partial clone gets the files of a former tip
-_T = TypeVar("_T")
 Opener = Callable[[str], Awaitable[RepositoryView]]
 
 
@@ -525,7 +523,7 @@ class _Fetch:
         try:
             sent_bytes = await (self._send_small(cached, "hit") if cached else self._answer())
             result = "ok"
-        except (ConnectionError, _CredentialWanted):
+        except ConnectionError, _CredentialWanted:
             raise
         except (QuorepoError, asyncio.CancelledError) as caught:
             error = error_to_report(caught)
@@ -744,7 +742,7 @@ class _Fetch:
         """
         try:
             return await self._negotiate_with(self._view)
-        except (NotFound, DamagedPack):
+        except NotFound, DamagedPack:
             self._view = await self._open_current(self._view.address)
         try:
             return await self._negotiate_with(self._view)
@@ -821,7 +819,7 @@ class _Fetch:
         seen, key = await self._off_loop(keys)
         return seen, await self._fetches.fetch_cache.negotiation(key, ask)
 
-    async def _off_loop(self, function: Callable[[], _T]) -> _T:
+    async def _off_loop[T](self, function: Callable[[], T]) -> T:
         """Calls `function` on the event loop if its work is small, and otherwise in a thread."""
         if is_cheap(self._view, self._request):
             with contextlib.suppress(TooMuchWork):

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.used_files import CheckQueue
@@ -50,8 +50,6 @@ _NEGOTIATED_IDS_MAX = 500_000
 _POLL_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has space
 # Not the loop's own threads: pushes need those, and a hash of gigabytes takes many seconds.
 _hashing = ThreadPoolExecutor(32, "hash")
-
-_T = TypeVar("_T")
 
 
 @dataclass
@@ -213,9 +211,9 @@ class FetchCache:
 
         return await self._builds.run(key, call, listener)
 
-    async def within_reserve(
-        self, disk: DiskReserve, file: Path, work: Coroutine[Any, Any, _T]
-    ) -> _T:
+    async def within_reserve[T](
+        self, disk: DiskReserve, file: Path, work: Coroutine[Any, Any, T]
+    ) -> T:
         """Runs `work`, which may write an answer's `file`, and watches the free disk space.
 
         Raises StorageFull, and ends the work, when that file takes space which others need.

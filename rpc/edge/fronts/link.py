@@ -18,7 +18,7 @@ import pkgutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 from msgspec import Raw, Struct, msgpack
 
@@ -36,13 +36,12 @@ from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _Kind = Literal["call", "cancel", "release", "result", "error", "tell", "cpu", "enter", "leave"]
 _SIZE_BYTES = 4
 _decode_call = msgpack.Decoder(tuple[str, str, Raw]).decode
 
 
-class Message(Struct, Generic[_T], array_like=True):
+class Message[T](Struct, array_like=True):
     """The base class of calls. The fields are the arguments, and the parameter is the result."""
 
 
@@ -112,7 +111,7 @@ class Link:
         self._served: dict[int, asyncio.Task[None]] = {}
         self.holds: dict[int, asyncio.Event] = {}  # the served calls that are in `Call.hold`
 
-    async def call(self, message: Message[_T], notify: Notify | None = None) -> _T:
+    async def call[T](self, message: Message[T], notify: Notify | None = None) -> T:
         """Returns a call's result. Raises its error, or Unavailable if the other process ends."""
         number = next(self._numbers)
         try:
@@ -122,7 +121,7 @@ class Link:
             raise
 
     @contextlib.asynccontextmanager
-    async def holding(self, message: Message[_T]) -> AsyncIterator[_T]:
+    async def holding[T](self, message: Message[T]) -> AsyncIterator[T]:
         """Makes a call whose handler holds something until the block or this process ends."""
         number = next(self._numbers)
         is_held = False
@@ -209,14 +208,14 @@ class Link:
                 else:
                     waiter.note(kind, msgpack.decode(body))
 
-    async def _call(self, number: int, message: Message[_T], notify: Notify | None) -> _T:
+    async def _call[T](self, number: int, message: Message[T], notify: Notify | None) -> T:
         if self._writer.is_closing():
             raise LinkClosed
         kind: Any = type(message)
         self.send("call", number, (kind.__name__, user_served(), message))
         waiter = self._waiters[number] = _Waiter(kind, notify)
         try:
-            result: _T = _result_decoder(kind)(await waiter.result)
+            result: T = _result_decoder(kind)(await waiter.result)
             return result
         finally:
             del self._waiters[number]

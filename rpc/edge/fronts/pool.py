@@ -14,7 +14,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Sized
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.internal.v1.core_pb2 import PackReaders
@@ -40,7 +40,6 @@ from quorepo.v1.observation_pb2 import ActivityNode, CancelRequestResponse, GetA
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 _REPORT_INTERVAL_S = 1.0
 _ANSWER_S = 1.0  # other nodes wait 1.5 s for this node's activity
 _ACTION_S = 3.0
@@ -70,7 +69,7 @@ class JoinedFront:
         """Returns the number of the front's clients that are not idle."""
         return self.calls + self.handover.load()
 
-    async def work(self, message: Message[_T]) -> _T:
+    async def work[T](self, message: Message[T]) -> T:
         """Makes a call that counts as load. Raises as `Link.call`."""
         self.calls += 1
         try:
@@ -264,11 +263,11 @@ class Fronts:
             self.shedding.is_set(),
         )
 
-    async def _ask(
-        self, message: Message[_T], timeout_s: float = _ANSWER_S
-    ) -> dict[JoinedFront, _T]:
+    async def _ask[T](
+        self, message: Message[T], timeout_s: float = _ANSWER_S
+    ) -> dict[JoinedFront, T]:
         """Returns the answers that came in time. The job reports a front that is silent."""
-        answers: dict[JoinedFront, _T] = {}
+        answers: dict[JoinedFront, T] = {}
 
         async def ask(front: JoinedFront) -> None:
             with contextlib.suppress(QuorepoError, TimeoutError):
@@ -329,7 +328,7 @@ def _accept(
         try:
             for _ in range(_ACCEPTS_MAX):
                 take(listener.accept()[0])
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError as error:  # such as too many open files
             log.warning("cannot accept connections", extra=fields(error=str(error)))

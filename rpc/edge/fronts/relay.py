@@ -104,7 +104,7 @@ class Relay:
             response = error_response(error)
             response.force_close()  # the edge may serve the next connection itself
             return response
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             transport = request.transport
             if transport and not transport.is_closing() and request.version < HttpVersion11:
                 at_once = struct.pack("ii", 1, 0)  # an orderly close would mean "complete"
@@ -232,7 +232,7 @@ async def _send_body(request: web.Request, writer: asyncio.StreamWriter) -> bool
         while True:
             try:
                 piece = await request.content.readany()
-            except (web.RequestPayloadError, HttpProcessingError):
+            except web.RequestPayloadError, HttpProcessingError:
                 writer.transport.abort()
                 break
             if writer.is_closing():

@@ -10,7 +10,7 @@ import functools
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.cluster.state.lookups.mirrors import mirrors_of
 from quorepo.rpc.edge.access.guests import Credential
@@ -36,7 +36,6 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import encode
 from quorepo.storage.workers.jobs import Job, Order
 
-_T = TypeVar("_T")
 _claims = itertools.count()
 
 
@@ -54,13 +53,13 @@ class RemoteBuilds:
 
     link: Link
 
-    async def run(
+    async def run[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         repository: PackSetDescription,
         progress: Notify | None = None,
         **how: Any,
-    ) -> _T:
+    ) -> T:
         asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
         asked.reports_progress = progress is not None
         try:

@@ -118,7 +118,7 @@ class Readiness:
             try:
                 async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
                     await self._confirm(partial=True, timeout_s=READ_INDEX_TIMEOUT_S)
-            except (QuorepoError, TimeoutError):  # the probe and health report the failure
+            except QuorepoError, TimeoutError:  # the probe and health report the failure
                 self._slow_service.reads_in_time = False
             else:
                 self._slow_service.reads_in_time = self._is_slow

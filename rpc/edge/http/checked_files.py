@@ -55,7 +55,7 @@ class RawLfsFile:
     def new_hash(self) -> Hash:
         return hashlib.sha256()
 
-    def chunks(self, start: int) -> AsyncGenerator[bytes, None]:
+    def chunks(self, start: int) -> AsyncGenerator[bytes]:
         """Yields the content from an offset on. Raises DamagedPack."""
         return self.file.pieces(start)
 
@@ -86,7 +86,7 @@ class RawObject:
     def new_hash(self) -> Hash:
         return self.view.object_format.new_hash(b"%s %d\0" % (self.type_name, self.size))
 
-    async def chunks(self, start: int) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, start: int) -> AsyncGenerator[bytes]:
         """Yields the content from an offset on. Raises DamagedPack."""
         whole = self.blob_chunks.read(self.view, self.oid, self.size)
         async with contextlib.aclosing(whole):
@@ -157,7 +157,7 @@ class Checked:
     """A part of a checked file, with the charset of the whole file's start."""
 
     charset: str | None
-    pieces: AsyncGenerator[bytes, None]  # raises DamagedPack in place of a damaged piece
+    pieces: AsyncGenerator[bytes]  # raises DamagedPack in place of a damaged piece
 
 
 class CheckedFiles:
@@ -213,11 +213,11 @@ async def _checked_whole(file: RawFile) -> bytes:
     return content
 
 
-async def _one(piece: bytes) -> AsyncGenerator[bytes, None]:
+async def _one(piece: bytes) -> AsyncGenerator[bytes]:
     yield piece
 
 
-async def _compared(file: RawFile, check: _Check, part: range) -> AsyncGenerator[bytes, None]:
+async def _compared(file: RawFile, check: _Check, part: range) -> AsyncGenerator[bytes]:
     """Yields a part of a file, each piece only if its block still has its checksum."""
     number = part.start // _BLOCK_BYTES
     try:
@@ -237,7 +237,7 @@ async def _compared(file: RawFile, check: _Check, part: range) -> AsyncGenerator
         raise
 
 
-async def _blocks(file: RawFile, first: int) -> AsyncGenerator[bytes, None]:
+async def _blocks(file: RawFile, first: int) -> AsyncGenerator[bytes]:
     """Yields a file's blocks from number `first` on. A chunk that is one block is not copied."""
     held = b""
     async with contextlib.aclosing(file.chunks(first * _BLOCK_BYTES)) as chunks:

@@ -213,7 +213,7 @@ async def _guarded(
     except QuorepoError as error:
         metrics.errors.labels(error.reason).inc()
         return error_response(error)
-    except (web.HTTPException, ConnectionError):
+    except web.HTTPException, ConnectionError:
         raise
     except FatalError as error:
         failures.on_fatal(error)

@@ -11,7 +11,6 @@ import dataclasses
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 from aiohttp import web
@@ -34,7 +33,6 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address, path_of
 from quorepo.storage.names import normalize_path
 
-_T = TypeVar("_T")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _JSON_BYTES_MAX = 1024 * 1024  # 10,000 files of a batch
@@ -131,7 +129,7 @@ class LfsEndpoint:
         incoming.expect(self.limits.request_bytes_per_s_min)
         return incoming
 
-    async def json_of(self, request: web.Request, kind: type[_T]) -> _T:
+    async def json_of[T](self, request: web.Request, kind: type[T]) -> T:
         """The request's body as a struct of msgspec. Raises InvalidArgument, LimitExceeded."""
         incoming = self.incoming(request, lambda _count: None)
         body = await incoming.read_all(_JSON_BYTES_MAX, "the size of an LFS request")

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 from urllib.parse import urlsplit
 
 from msgspec import DecodeError
@@ -50,15 +50,13 @@ _ENVIRONMENT = (
     *("QUOREPO_RUNTIME_DIR", "NO_PROXY", "no_proxy"),
 )
 
-_T = TypeVar("_T")
-
 
 class Ask(Protocol):
     """A function that sends requests to the child process, one at a time."""
 
-    async def __call__(
-        self, request: SourceRequest[_T], on_progress: Callable[[int, int], None]
-    ) -> _T:
+    async def __call__[T](
+        self, request: SourceRequest[T], on_progress: Callable[[int, int], None]
+    ) -> T:
         """Sends a request, passes on its progress, and returns its result."""
 
 
@@ -247,7 +245,7 @@ async def source_process(
     running = (spares and spares.take()) or await _Process.start()
     running.said.clear()
 
-    async def ask(request: SourceRequest[_T], on_progress: Callable[[int, int], None]) -> _T:
+    async def ask[T](request: SourceRequest[T], on_progress: Callable[[int, int], None]) -> T:
         terms = terms_of(source, config, proxy_url)
         return await _converse(running, terms, request, on_progress, outcome)
 
@@ -295,13 +293,13 @@ def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
     )
 
 
-async def _converse(
+async def _converse[T](
     running: _Process,
     terms: Terms,
-    request: SourceRequest[_T],
+    request: SourceRequest[T],
     on_progress: Callable[[int, int], None],
     outcome: str,
-) -> _T:
+) -> T:
     """Sends one request, and reads reports until it ends. Raises as `fetch`, or _EndedError."""
     process = running.process
     assert process.stdin is not None

@@ -23,7 +23,7 @@ def other_refs_warning(client: SourceClient, remote: Remote, imported: tuple[byt
     """Returns a warning about the refs outside the prefixes `imported`; empty if there are none."""
     try:
         names = client.other_names(remote, imported, _LISTED_MAX)
-    except (Failed, NotFound, MemoryError):
+    except Failed, NotFound, MemoryError:
         return "only branches, tags and notes are imported; the other refs could not be listed"
 
     parts = _counts(name for name in names if not name.endswith(b"^{}"))

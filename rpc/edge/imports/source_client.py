@@ -198,7 +198,7 @@ class SourceClient:
 
     def exchange(
         self, remote: Remote, options: Iterable[bytes], wants: list[bytes], haves: list[bytes]
-    ) -> Generator[bytes, None, None]:
+    ) -> Generator[bytes]:
         """Sends the two sections of a fetch in the server's protocol, and yields the answer."""
         if remote.is_v2:
             body = _command(remote, b"fetch", [*options, *wants, *haves])
@@ -357,7 +357,7 @@ class SourceClient:
             failed = error
         except (HTTPError, OSError) as error:
             failed = failure_of(error, self._host, self._terms.idle_timeout_s)
-        except (InvalidArgument, ValueError, msgspec.MsgspecError, RecursionError):
+        except InvalidArgument, ValueError, msgspec.MsgspecError, RecursionError:
             failed = Failed("SourceFailed", f"the answer of {self._host} is malformed")
         else:
             return

@@ -146,7 +146,7 @@ class _Batch:
             raise Failed(
                 "SourceNotAllowed", "an LFS link has a scheme that is not allowed"
             ) from None
-        except (msgspec.MsgspecError, ValueError, RecursionError):  # whose words may quote a link
+        except msgspec.MsgspecError, ValueError, RecursionError:  # whose words may quote a link
             raise Failed("SourceFailed", f"the LFS answer of {self.host} is malformed") from None
         except (HTTPError, OSError) as error:
             raise failure_of(error, "the source's LFS server", self._terms.idle_timeout_s) from None

@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import dataclasses
 from pathlib import Path
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from msgspec import Raw, Struct
 
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.job_frames import decode, result_type
-
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -37,13 +35,13 @@ class Terms:
     memory_bytes_max: int
 
 
-class SourceRequest(Struct, Generic[_T], tag=True, forbid_unknown_fields=True):
+class SourceRequest[T](Struct, tag=True, forbid_unknown_fields=True):
     """The base class of requests to the process. The type parameter is the type of the result."""
 
-    def decode_result(self, body: Raw) -> _T:
+    def decode_result(self, body: Raw) -> T:
         """Decodes a result of this kind of request. Raises msgspec.DecodeError."""
         kind: type = type(self)
-        result: _T = decode(body, result_type(kind))
+        result: T = decode(body, result_type(kind))
         return result
 
 

@@ -82,7 +82,7 @@ class OpenFile:
         name = lfs_name(oid)
         queue.note(name, layout, size, lambda: [StoredFile(layout.lfs_path(oid), size, oid, name)])
 
-    async def pieces(self, start: int = 0, end: int | None = None) -> AsyncGenerator[bytes, None]:
+    async def pieces(self, start: int = 0, end: int | None = None) -> AsyncGenerator[bytes]:
         """The bytes from `start` to before `end`. Raises DamagedPack."""
         async for buffer in self.buffers(start, end):
             yield bytes(buffer)

@@ -51,7 +51,7 @@ class TransferSlots:
         except QuorepoError as error:
             result = "failed" if is_fault(error) else "rejected"
             raise
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             result = "cancelled"
             raise
         finally:

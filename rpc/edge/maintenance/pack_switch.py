@@ -14,7 +14,6 @@ import logging
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.cluster.groups import GROUP_STORAGE
@@ -47,7 +46,6 @@ log = logging.getLogger(__name__)
 _POLL_INTERVAL_S = 2.0  # how often to ask whether the replicas' checks are still needed
 
 Progress = Callable[[str], None]
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -200,15 +198,15 @@ class PackSwitch:
             return sys.maxsize
         return max(0, self._tier.backlog_limit(self._disk.total_bytes()) - tier.new_bytes) // 2
 
-    async def build(
+    async def build[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         repository: PackSetDescription,
         replaced_bytes: int,
         progress: Progress,
         *,
         is_short: bool = False,
-    ) -> _T:
+    ) -> T:
         """Runs a job that puts a new pack, durable, into this node's quarantine; returns its
         answer.
 

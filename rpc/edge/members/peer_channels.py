@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -46,8 +46,6 @@ _PROBLEMS = {
     grpc.StatusCode.DEADLINE_EXCEEDED: "did not answer in time",
     grpc.StatusCode.UNAUTHENTICATED: "does not accept your credential",
 }
-
-_Answer = TypeVar("_Answer", bound=Message)
 
 
 class NoAnswer(Exception):
@@ -130,15 +128,15 @@ class PeerChannels:
         except NoAnswer:
             return None
 
-    async def ask(
+    async def ask[Answer: Message](
         self,
         address: str,
         method: str,
         request: Message,
-        kind: type[_Answer],
+        kind: type[Answer],
         authorization: str,
         timeout_s: float,
-    ) -> _Answer:
+    ) -> Answer:
         """Calls another node as the same caller, and returns its answer. Raises NoAnswer.
 
         The caller's token goes along. It never leaves the machine without TLS, and a call that was
@@ -156,7 +154,7 @@ class PeerChannels:
             response_deserializer=kind.FromString,
         )
         try:
-            answer: _Answer = await call(request, timeout=timeout_s, metadata=metadata)
+            answer: Answer = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             self._failed(address, channel, error)
             raise NoAnswer(error.code(), error.details() or "") from None

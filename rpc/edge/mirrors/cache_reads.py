@@ -538,7 +538,7 @@ class CacheRead:
         try:
             await self._fills.space.admit(self._mirror, {file.oid: file.size for file in files})
             await self._fills.pulls.disk.await_space(sum(file.size for file in files))
-        except (QuotaExceeded, StorageFull):  # or the download names those that do not fit
+        except QuotaExceeded, StorageFull:  # or the download names those that do not fit
             return not self._fills.space.may_pass(self._mirror)
         return True
 

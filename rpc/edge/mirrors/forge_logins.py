@@ -62,7 +62,7 @@ class ForgeLogins:
             if not ((mirror := self.folders.mirror_at(path)) and mirror.is_sealed and view):
                 try:
                     await self.space.create(planned, remote.object_format)
-                except (QuotaExceeded, StorageFull):
+                except QuotaExceeded, StorageFull:
                     if not self.space.may_pass(planned):
                         raise
                     return ForgeCaller(self.folders.permits, planned, session, network).now()

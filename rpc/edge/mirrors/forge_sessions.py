@@ -16,7 +16,7 @@ import operator
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from cachetools import TTLCache
 
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
-_Id = TypeVar("_Id", bytes, LfsFile)
 Lane = Literal["question", "download", "first download", "pass-through"]
 
 VERDICT_S = 60.0
@@ -132,7 +130,7 @@ class ForgeSessions:
             self._logged[host] = True
             log.warning("forge failed", extra=fields(path=mirror.path, host=host, error=cause))
 
-    async def run(self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], _T]) -> _T:
+    async def run[T](self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], T]) -> T:
         """Runs a request in a thread, and obeys the forge's pauses.
 
         Raises SourceFailed, SourceNotAllowed and LimitExceeded.
@@ -159,7 +157,7 @@ class ForgeSessions:
             except SourceFailed as error:
                 result = "refused" if error.is_refusal else result
                 raise
-            except (NotFound, Unavailable):  # an unknown id, or a spent budget of refusals
+            except NotFound, Unavailable:  # an unknown id, or a spent budget of refusals
                 result = "refused"
                 raise
             finally:
@@ -203,7 +201,7 @@ class Session:
         """Returns the listings that still count, the newest first."""
         return [each for each in self._listings if each.began > monotonic() - self._life_s]
 
-    def confirmed(self, keys: Iterable[_Id]) -> set[_Id]:
+    def confirmed[Id: (bytes, LfsFile)](self, keys: Iterable[Id]) -> set[Id]:
         """Returns those objects or LFS files that the forge has lately confirmed by id."""
         since = monotonic() - self._life_s
         return {key for key in keys if self._confirmed.get(key, since) > since}
@@ -316,7 +314,7 @@ class Session:
             fetch = functools.partial(self.fetch, new, new, lambda: len, "question")
             await self._calls.run(new, lambda _: fetch(), lambda _: None)
 
-    async def query(self, call: Callable[[SourceClient, Remote], _T]) -> _T:
+    async def query[T](self, call: Callable[[SourceClient, Remote], T]) -> T:
         """Sends a request whose answer is not remembered."""
         remote = self._remote
         assert remote is not None, "`check` comes first"
@@ -368,17 +366,17 @@ class Session:
                 self._confirmed = dict(list(self._confirmed.items())[-_CONFIRMED_MAX:])
             self._sessions.keep(self)
 
-    async def _ask(
+    async def _ask[T](
         self,
-        call: Callable[[SourceClient], _T],
+        call: Callable[[SourceClient], T],
         lane: Lane = "question",
         *,
         is_verdict: bool = True,
-    ) -> _T:
+    ) -> T:
         """Sends a request, and repeats it once after a fault or a short pause."""
         sessions, mirror, wait_s = self._sessions, self.mirror, self.options.wait_s
 
-        async def attempt() -> _T:
+        async def attempt() -> T:
             if (left_s := sessions.permits.pauses.left_s(mirror)) < self._pause_s_max:
                 await asyncio.sleep(left_s and left_s + 0.01)
             limit_s = wait_s if lane == "question" else sessions.config.timeout_s

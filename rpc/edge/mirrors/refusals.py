@@ -6,19 +6,16 @@ import collections
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.limits import MIB
 
-_T = TypeVar("_T")
-
 _FIRST_RETRY_S, _RETRY_S_MAX, _LASTING_S = 5.0, 3600.0, 86400.0
 _CHEAP_FAILURES, _CHEAP_BYTES, _CHEAP_S = 32, 16 * MIB, 30.0
 
 
-def bisect(suspects: Iterable[_T], is_head: Callable[[_T], bool]) -> tuple[list[_T], list[_T]]:
+def bisect[T](suspects: Iterable[T], is_head: Callable[[T], bool]) -> tuple[list[T], list[T]]:
     """Splits a refused download. The default branch goes first and alone: most refs build on it."""
     order = sorted(suspects, key=is_head, reverse=True)
     middle = 1 if is_head(order[0]) else len(order) // 2

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from quorepo.cluster.state.lookups.history import former_values
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
@@ -48,8 +47,6 @@ _REMEDY = (
     "you can also mirror a branch at the merged parent or at the tag"
 )
 _TAGS = b"refs/tags/"
-
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -201,7 +198,7 @@ class _Transfer:
         forwards = {name for name, forced in zip(others, verdicts, strict=True) if forced is False}
         return [name for name in names if name not in forwards]
 
-    async def _ask_worker(self, job: Job[_T]) -> _T:
+    async def _ask_worker[T](self, job: Job[T]) -> T:
         parts = self._parts
         return await parts.workers.run(job, self._view.describe(), parts.config.timeout_s)
 

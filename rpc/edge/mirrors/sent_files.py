@@ -11,7 +11,6 @@ import dataclasses
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TypeVar
 
 from quorepo.rpc.edge.imports.fetching import Ask, SourceFailed, no_progress
 from quorepo.rpc.edge.imports.source_lfs import api_url
@@ -28,8 +27,6 @@ log = logging.getLogger(__name__)
 
 _FILES_PER_BATCH = 100  # as git-lfs asks
 _PATHS_SHOWN = 3
-
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,7 +107,7 @@ class SentFiles:
         # git-lfs uploads no empty file.
         return [one for one in pointers if one.size and one.oid not in self._sent]
 
-    async def _run(self, job: Job[_T]) -> _T:
+    async def _run[T](self, job: Job[T]) -> T:
         return await self.workers.run(job, self.view.describe(), self.timeout_s)
 
     async def _lacked(self, pointers: Sequence[FoundPointer]) -> list[FoundPointer]:
@@ -147,7 +144,7 @@ class SentFiles:
         return [one for one in pointers if one.oid not in sizes]
 
 
-def _batches(items: Sequence[_T]) -> Iterator[list[_T]]:
+def _batches[T](items: Sequence[T]) -> Iterator[list[T]]:
     for start in range(0, len(items), _FILES_PER_BATCH):
         yield list(items[start : start + _FILES_PER_BATCH])
 

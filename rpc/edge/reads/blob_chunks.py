@@ -33,7 +33,7 @@ class BlobChunks:
         self._slots = slots
         self._api = api
 
-    async def of(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes, None]:
+    async def of(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes]:
         """Yields a whole object of `size` bytes in chunks, or nothing if `size` is 0.
 
         The chunks are known to be undamaged only once the last has come. Raises Unavailable if too
@@ -48,9 +48,7 @@ class BlobChunks:
         is_small = size <= read_budget.OBJECT_BYTES_MAX
         return contextlib.nullcontext() if is_small else self._slots.take("large files")
 
-    async def read(
-        self, view: RepositoryView, oid: bytes, size: int
-    ) -> AsyncGenerator[bytes, None]:
+    async def read(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes]:
         """Like `of`, for a caller that holds the `slot`."""
         if size <= read_budget.OBJECT_BYTES_MAX:
             content = await self._states.in_thread(lambda: objects.read_blob(view, oid))
@@ -63,7 +61,7 @@ class BlobChunks:
                 for start in range(0, len(piece), _CHUNK_BYTES):
                     yield piece[start : start + _CHUNK_BYTES]
 
-    async def _large(self, view: RepositoryView, oid: bytes) -> AsyncGenerator[bytes, None]:
+    async def _large(self, view: RepositoryView, oid: bytes) -> AsyncGenerator[bytes]:
         in_thread = self._states.in_thread
         pieces = await in_thread(lambda: view.packs.pieces(oid, _INFLATED_BYTES))
         if pieces is not None:

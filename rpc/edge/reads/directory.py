@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import FINISH_UPGRADE
@@ -43,8 +43,6 @@ from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
 
 _PATIENCE_S = 3.0  # longer than an election
 _NOTE_INTERVAL_S = 5.0
@@ -99,13 +97,15 @@ class Directory:
         self._nonblocking.close()
         self._reader.close()
 
-    def remembered(self, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+    def remembered[*Arguments, T](
+        self, function: Callable[[*Arguments], T], *arguments: *Arguments
+    ) -> T:
         """The result of a function that depends only on its arguments and the directory."""
         if self._changes is None or self._changes.number != self._number:
             self._check_for_changes()
         remembered, key = self._remembered, (function, arguments)
         try:
-            found: _T = remembered[key]
+            found: T = remembered[key]
         except KeyError:
             if self._remembered_bytes >= self._memory.limit(_REMEMBERED_BYTES_MAX):
                 remembered.clear()
@@ -115,18 +115,18 @@ class Directory:
             found = remembered[key] = function(*arguments)
         return found
 
-    def rows(
-        self, lookup: Callable[[Connection, *_Arguments], list[_T]], *arguments: *_Arguments
-    ) -> list[_T]:
+    def rows[*Arguments, T](
+        self, lookup: Callable[[Connection, *Arguments], list[T]], *arguments: *Arguments
+    ) -> list[T]:
         """A few rows by their keys, from a function of `state/machine/lookups/access.py`."""
         return self.remembered(self._rows, lookup, arguments)
 
-    async def many_rows(
-        self, lookup: Callable[[Connection, *_Arguments], list[_T]], *arguments: *_Arguments
-    ) -> list[_T]:
+    async def many_rows[*Arguments, T](
+        self, lookup: Callable[[Connection, *Arguments], list[T]], *arguments: *Arguments
+    ) -> list[T]:
         """Returns the rows of a listing, which is read in a thread and not remembered."""
 
-        def read(connection: Connection) -> list[_T]:
+        def read(connection: Connection) -> list[T]:
             return lookup(connection, *arguments) if uses_access(connection) else []
 
         return await self._states.in_thread(lambda: self._reader.read(read))
@@ -261,7 +261,7 @@ class Directory:
     async def _ask(self) -> None:
         try:
             await self._rounds.ask(None, _PATIENCE_S)
-        except (Unavailable, TimeoutError):
+        except Unavailable, TimeoutError:
             if not self._seen_ms:  # this process has heard none
                 self._seen_ms = await self._states.in_thread(self._seen_before)
                 self._log_time_ms = max(self._log_time_ms, self._seen_ms)
@@ -337,7 +337,7 @@ class Directory:
             return []
         return self._read(lambda connection: lookup(connection, *arguments))
 
-    def _read(self, function: Callable[[Connection], list[_T]]) -> list[_T]:
+    def _read[T](self, function: Callable[[Connection], list[T]]) -> list[T]:
         rows = None if self._moment is None else self._nonblocking.read(function)
         return self._reader.read(function) if rows is None else rows
 

@@ -7,7 +7,6 @@ import contextlib
 import hashlib
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import TypeVar
 
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.cluster.state.machine.lookups.lfs import LfsRow
@@ -27,8 +26,6 @@ from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, 
 from quorepo.storage.processes.tasks import log_failure, shielded
 from quorepo.storage.workers.jobs import Job
 
-_T = TypeVar("_T")
-
 _WALK_S = 1.0  # of one job
 
 
@@ -43,7 +40,7 @@ class ForkWalks:
         self._metrics = metrics
         self._limits = limits
 
-    async def with_long_walks(self, view: RepositoryView, read: Callable[[], _T]) -> _T:
+    async def with_long_walks[T](self, view: RepositoryView, read: Callable[[], T]) -> T:
         """Runs `read` in a reader thread. If it needs a long walk to tell what a fork reaches, a
         worker does that walk and `read` runs again.
 
@@ -79,7 +76,7 @@ class ForkWalks:
             job = FindReached(values, [oid for oid in oids if oid not in verdicts], _WALK_S, True)
         await reads.states.in_thread(lambda: reads.forks.remember(view, verdicts))
 
-    async def _run_to_end(self, job: Job[_T], repository: PackSetDescription, path: str) -> _T:
+    async def _run_to_end[T](self, job: Job[T], repository: PackSetDescription, path: str) -> T:
         """Runs a job that a cancelled request lets finish. Cancelling a job kills its worker, so
         each retry would begin the work again."""
         task = asyncio.create_task(self._queries.run(job, repository, query_on=path))

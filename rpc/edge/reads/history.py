@@ -18,7 +18,7 @@ import threading
 import uuid
 from collections.abc import AsyncGenerator, Callable, Collection
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from cachetools import LRUCache
 from msgspec.structs import replace
@@ -59,9 +59,6 @@ _STREAMED_HERE_BYTES_MAX = 1024 * 1024
 _REPOSITORIES_CACHED_MAX = 256
 _CACHED_BYTES_MAX = 192 * 1024 * 1024  # of all repositories
 _CACHED_MAX = 30_000  # commits, and pairs of tree entries, of one repository: about 12 MB
-
-_T = TypeVar("_T")
-_Answer = TypeVar("_Answer")
 
 
 def head_of(view: RepositoryView) -> bytes | None:
@@ -193,14 +190,14 @@ class HistoryReads:
         if view.hides_unreached and not view.foreign:
             self._reads.forks.note_reached(view, oid)
 
-    async def read(
+    async def read[T](
         self,
         view: RepositoryView,
-        function: Callable[[History], _T],
+        function: Callable[[History], T],
         *,
         small: bool = False,
         budget: int | None = None,
-    ) -> _T:
+    ) -> T:
         """Runs a read that needs no worker. With `small` it is tried on the event loop first, and
         moves to a reader thread if it is too large; part of `function` then runs twice. Raises
         ReadTooLarge when it looks at more than `budget` commits and trees there."""
@@ -211,22 +208,22 @@ class HistoryReads:
             view, lambda: function(self.history(view, budget))
         )
 
-    def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
+    def _at_once[T](self, view: RepositoryView, function: Callable[[History], T]) -> T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
         back would cost a fifth of that. Raises TooMuchWork."""
         return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), ReadBudget())
 
-    async def ask(
+    async def ask[Answer, T](
         self,
         view: RepositoryView,
-        kind: type[Query[_Answer]],
-        prepare: Callable[[History], Query[_Answer]],
-        finish: Callable[[History, _Answer], _T],
+        kind: type[Query[Answer]],
+        prepare: Callable[[History], Query[Answer]],
+        finish: Callable[[History, Answer], T],
         timeout_s: float,
         timeout_limit: str = "read_timeout_s",
         *,
         is_short: bool = False,
-    ) -> _T:
+    ) -> T:
         """The answer to a query of `storage/history/queries.py`.
 
         `prepare` makes the query, `finish` the result of its answer; both read objects. They
@@ -240,7 +237,7 @@ class HistoryReads:
             Unavailable: too many wait already.
         """
 
-        def small(history: History) -> _T:
+        def small(history: History) -> T:
             return finish(history, prepare(history).answer(history))
 
         if kind.starts_in == "loop" or (is_short and kind.starts_in == "thread"):
@@ -249,7 +246,7 @@ class HistoryReads:
                 self._metrics.queries.labels(kind.label, "edge").inc()
                 return found_at_once
 
-        def quickly() -> tuple[Query[_Answer], _T | None]:
+        def quickly() -> tuple[Query[Answer], T | None]:
             query = prepare(self.history(view))
             if kind.starts_in == "worker":
                 return query, None
@@ -273,7 +270,7 @@ class HistoryReads:
         kind: type[Stream],
         prepare: Callable[[History], Stream],
         timeout_s: float,
-    ) -> AsyncGenerator[Part, None]:
+    ) -> AsyncGenerator[Part]:
         """Runs a job of `storage/history/streams.py`, and yields the parts of its answer.
 
         `prepare` has run when the first part comes. Closing the generator ends the work. Raises
@@ -323,7 +320,7 @@ class HistoryReads:
 
     async def _from_worker(
         self, view: RepositoryView, stream: Stream, timeout_s: float
-    ) -> AsyncGenerator[Part, None]:
+    ) -> AsyncGenerator[Part]:
         out = self._folder / f"read-{os.getpid()}-{uuid.uuid4().hex}.parts"
         grown = _Grown()
         job = asyncio.create_task(
@@ -347,15 +344,15 @@ class HistoryReads:
             await asyncio.gather(job, return_exceptions=True)
             out.unlink(missing_ok=True)
 
-    async def _run(
+    async def _run[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         label: str,
         view: RepositoryView,
         timeout_s: float,
         timeout_limit: str,
         progress: Callable[[str], None] | None = None,
-    ) -> _T:
+    ) -> T:
         repository = await self._reads.states.in_thread(view.describe)
         try:
             return await self._queries.run(
@@ -386,7 +383,7 @@ class _Grown:
         self.event.set()
 
 
-async def _parts(path: Path, job: asyncio.Task[None], grown: _Grown) -> AsyncGenerator[Part, None]:
+async def _parts(path: Path, job: asyncio.Task[None], grown: _Grown) -> AsyncGenerator[Part]:
     """The parts of a file as it grows. Raises what the job raises."""
     position = 0
     with contextlib.ExitStack() as stack:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 from sqlite3 import Connection
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.lookups.paths import counter_at_rename
@@ -23,8 +23,6 @@ from quorepo.cluster.state.rows import (
     RepositoryRow,
     RepositorySnapshot,
 )
-
-_T = TypeVar("_T")
 
 _REMEMBERED_MAX = 10_000  # paths; about 500 bytes each
 
@@ -68,7 +66,7 @@ class NonblockingReads:
         for reader in self._readers.values():
             reader.close()
 
-    def ask(self, group: int, query: Callable[[Connection], _T]) -> _T | None:
+    def ask[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs `query` on a group's current state; None if that needs a reader thread."""
         reader = self._readers[group]
         return None if reader.moment() is None else reader.read(query)

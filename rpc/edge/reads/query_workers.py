@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.phases import Phase
@@ -26,21 +26,20 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 _OWN_PROCESSES: Final = 3  # at a time; each needs memory, and opens the repository's packs
 _PATIENCE_S: Final = 1.0
-_T = TypeVar("_T")
 
 
 class Queries(Protocol):
     """The part of `QueryWorkers` that a front can call."""
 
-    async def run(
+    async def run[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         repository: PackSetDescription,
         *,
         query_on: str,
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
-    ) -> _T:
+    ) -> T:
         """Runs a job as a query about the repository at a path."""
 
 
@@ -91,15 +90,15 @@ class QueryWorkers:
             with Phase("work"):
                 yield workers
 
-    async def run(
+    async def run[T](
         self,
-        job: Job[_T],
+        job: Job[T],
         repository: PackSetDescription,
         *,
         query_on: str,
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
-    ) -> _T:
+    ) -> T:
         """See `Queries`."""
         if timeout_s is None:
             timeout_s = self._limits.worker_timeout_s

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from sqlite3 import Connection
-from typing import TypeVar
 
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.changes import Changes
@@ -30,8 +29,6 @@ from quorepo.storage.workers.excerpts import NeedsExcerpt, keep_excerpt
 
 _READER_THREADS = 4
 _LOADS_MAX = 5  # for one read, which may open two repositories
-
-_T = TypeVar("_T")
 
 
 class ReadTooLarge(LimitExceeded):
@@ -112,7 +109,7 @@ class States:
         await self.confirmations.ask(timeout_s)
         await self.member_settings.wait()
 
-    async def in_thread(self, function: Callable[[], _T]) -> _T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Runs a blocking read of SQLite or of packs off the event loop, under a read budget.
 
         `function` must be safe to run again, because it restarts when it needs packs that have no
@@ -146,7 +143,7 @@ class States:
             if not keep_excerpt(budget, job, found):
                 raise ReadTooLarge
 
-    async def _with_packs(self, threads: FairThreads, function: Callable[[], _T]) -> _T:
+    async def _with_packs[T](self, threads: FairThreads, function: Callable[[], T]) -> T:
         """Runs `function` in a thread, and again after loading the packs that it needs."""
         for loads_left in reversed(range(_LOADS_MAX)):
             try:
@@ -163,20 +160,20 @@ class States:
             await self._loads.need(repository)
         raise Unavailable("the packs were evicted after each load", next_step="try again")
 
-    async def in_group(self, group: int, function: Callable[[Connection], _T]) -> _T:
+    async def in_group[T](self, group: int, function: Callable[[Connection], T]) -> T:
         """What `function` reads from one group's state, in a reader thread."""
         return await self.in_thread(lambda: self.readers[group].read(function))
 
-    async def quickly(self, group: int, query: Callable[[Connection], _T]) -> _T:
+    async def quickly[T](self, group: int, query: Callable[[Connection], T]) -> T:
         """Runs a lookup of a few rows by key in a group's state; in a thread only if it must."""
         answer = self.right_now(group, query)
         return await self.in_group(group, query) if answer is None else answer
 
-    def right_now(self, group: int, query: Callable[[Connection], _T]) -> _T | None:
+    def right_now[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs a lookup in a group's state without blocking; None if it would have to wait."""
         return self.nonblocking.ask(group, query)
 
-    async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
+    async def in_every_group[T](self, lookup: Callable[[Connection], list[T]]) -> list[T]:
         """The rows that a lookup finds in the states of all groups."""
         readers = self.readers.values()
         return await self.in_thread(lambda: [row for each in readers for row in each.read(lookup)])

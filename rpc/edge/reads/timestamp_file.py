@@ -33,7 +33,7 @@ class TimestampFile:
         try:
             text = self._file.read_bytes()
             time_ms = int(text)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
         return 0 if text.startswith(b"+") and time_ms % _STEP_MS else time_ms
 

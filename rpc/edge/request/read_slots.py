@@ -82,7 +82,7 @@ class ReadSlots:
                     with Phase("wait"):
                         async with asyncio.timeout(_PAGE_WAIT_S if kind == "pages" else _WAIT_S):
                             await stack.enter_async_context(limit.anonymous.slot(address))
-                except (Unavailable, TimeoutError):
+                except Unavailable, TimeoutError:
                     doing = "requesting" if kind == "pages" else "downloading"
                     raise AnonymousSlotsFull(
                         f"busy: too many anonymous users are {doing} {kind}",

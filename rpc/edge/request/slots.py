@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -32,8 +31,6 @@ from quorepo.storage.workers.shares import FairSemaphore, LineHooks, Shares, Slo
 _TURN_PATIENCE_S = 30.0
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
 _TRY_LATER = "try again later, or try another node"
-
-_T = TypeVar("_T")
 
 
 class NotAcceptingWork(Unavailable):
@@ -61,7 +58,7 @@ class FairThreads:
         """Ends the threads."""
         self._threads.shutdown(wait=wait, cancel_futures=True)
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Waits for the current user's turn, and calls `function` in a thread."""
         loop, waiter, call = asyncio.get_running_loop(), self._slots.ask(user_served()), None
 
@@ -81,17 +78,17 @@ class FairThreads:
             del call  # a traceback may keep this frame, and must not keep the result
 
 
-class OwnSlots(Generic[_T]):
+class OwnSlots[T]:
     """Limits each caller's concurrent work with a separate semaphore.
 
     Fairness among callers is left to the queue that the work enters next.
     """
 
-    def __init__(self, new_semaphore: Callable[[], _T]) -> None:
+    def __init__(self, new_semaphore: Callable[[], T]) -> None:
         self._new_semaphore = new_semaphore
-        self._semaphores: WeakValueDictionary[str, _T] = WeakValueDictionary()
+        self._semaphores: WeakValueDictionary[str, T] = WeakValueDictionary()
 
-    def mine(self, caller: str = "") -> _T:
+    def mine(self, caller: str = "") -> T:
         """Returns the semaphore of a caller, by default the current one."""
         return self._semaphores.setdefault(caller or user_served(), self._new_semaphore())
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.tasks import shielded
 
 log = logging.getLogger(__name__)
-
-_T = TypeVar("_T")
 
 
 class Tasks:
@@ -22,11 +20,11 @@ class Tasks:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[Any]] = set()
 
-    async def finish(self, work: Coroutine[Any, Any, _T], name: str) -> _T:
+    async def finish[T](self, work: Coroutine[Any, Any, T], name: str) -> T:
         """Spawns work and awaits it. If the client leaves, the record waits for the work."""
         return await shielded(self.begin(work, name))
 
-    def begin(self, work: Coroutine[Any, Any, _T], name: str) -> asyncio.Task[_T]:
+    def begin[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Spawns work of the current request, whose record waits for it."""
         task = self.spawn(work, name)
         change = current_change()

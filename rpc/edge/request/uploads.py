@@ -177,7 +177,7 @@ class Incoming:
                     dropped += len(piece)
                     if dropped > bytes_max:
                         return False
-        except (TimeoutError, Unavailable, InvalidArgument):
+        except TimeoutError, Unavailable, InvalidArgument:
             return False
         return True
 

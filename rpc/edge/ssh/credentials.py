@@ -117,7 +117,7 @@ def _key_type(source: str, content: bytes) -> str:
             raise ConfigError(
                 f"{source} is encrypted", next_step="remove the passphrase: ssh-keygen -p -f FILE"
             ) from None
-        except (ValueError, UnsupportedAlgorithm):  # another format
+        except ValueError, UnsupportedAlgorithm:  # another format
             continue
         return key.curve.name if isinstance(key, ec.EllipticCurvePrivateKey) else type(key).__name__
     if content.startswith(b"PuTTY-User-Key-File"):

@@ -75,7 +75,7 @@ class ClusterPage:
     async def _ask(self, identity: Identity) -> GetActivityResponse:
         try:
             ticket = await self._cookies.ticket(identity)
-        except (PermissionDenied, Unavailable):  # the other nodes refuse, and the page says so
+        except PermissionDenied, Unavailable:  # the other nodes refuse, and the page says so
             ticket = ""
         return await self._activity.of_cluster(SIGN_IN_SCHEME + ticket)
 

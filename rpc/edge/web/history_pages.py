@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 
@@ -41,8 +41,6 @@ _CONTEXT_LINES = 3
 _MORE_CONTEXT_LINES = 20
 _CONTEXT_LINES_MAX = 100
 _DAY_S = 86_400
-
-_T = TypeVar("_T")
 
 
 class HistoryPages:
@@ -223,7 +221,7 @@ class HistoryPages:
             ),
         }
 
-    async def _ask(self, view: RepositoryView, job: Query[_T]) -> _T:
+    async def _ask[T](self, view: RepositoryView, job: Query[T]) -> T:
         return await self._history.ask(
             view,
             type(job),

@@ -6,15 +6,12 @@ A page looks here only after it has checked that the visitor may see the commit.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import TypeVar
 
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.storage.caches import BytesCache
 
-_T = TypeVar("_T")
 
-
-class KeptAnswers(BytesCache[Hashable, _T]):
+class KeptAnswers[T](BytesCache[Hashable, T]):
     """A cache of one kind of result that web pages compute. Only the event loop uses it."""
 
     def __init__(self, memory: MemoryCaches, bytes_max: int) -> None:

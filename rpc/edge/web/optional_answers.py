@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TypeVar
 
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -17,12 +16,10 @@ log = logging.getLogger(__name__)
 # The jobs end themselves sooner. This limit is for busy workers, and for native code.
 _WAIT_S = 6.0
 
-_T = TypeVar("_T")
 
-
-async def optional_answer(
-    history: HistoryReads, view: RepositoryView, query: Query[_T], wait_s: float | None = None
-) -> tuple[_T] | None:
+async def optional_answer[T](
+    history: HistoryReads, view: RepositoryView, query: Query[T], wait_s: float | None = None
+) -> tuple[T] | None:
     """Returns a worker's answer in a tuple, or logs a failure or timeout and returns None."""
     wait_s = wait_s or _WAIT_S
     try:

@@ -203,7 +203,7 @@ class Site:
         )
         try:
             response = await serve(page)
-        except (web.HTTPException, ConnectionError):
+        except web.HTTPException, ConnectionError:
             raise
         except Exception as error:  # the visitor gets a page  # noqa: BLE001
             if not isinstance(error, QuorepoError):

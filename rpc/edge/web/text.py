@@ -89,7 +89,7 @@ def _moment(unix_s: float) -> datetime.datetime | None:
     """Converts a Unix time; None if it is out of range, as a commit's time may be."""
     try:
         return datetime.datetime.fromtimestamp(unix_s, datetime.UTC)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return None
 
 

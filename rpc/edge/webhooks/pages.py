@@ -115,7 +115,7 @@ class Pages:
         """Returns the page of events after `start`. Raises CursorOutOfRange, Unavailable."""
         stream.cursor, changes, is_full = start, 0, False
         found: list[tuple[Cursor, Cursor, Event]] = []
-        responses = cast(AsyncGenerator[WatchResponse, None], stream.next_page())
+        responses = cast(AsyncGenerator[WatchResponse], stream.next_page())
         async with contextlib.aclosing(responses):
             async for response in responses:
                 before, start = start, parsed(response.cursor)

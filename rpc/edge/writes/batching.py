@@ -10,23 +10,19 @@ import asyncio
 import contextvars
 import dataclasses
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import Generic, TypeVar
 
 from quorepo.rpc.edge.request.phases import current_phases
 
 # The next batch starts beside a batch that takes longer, so slow work holds nobody up for long.
 PATIENCE_S = 0.25
 
-_Item = TypeVar("_Item")
-_Answer = TypeVar("_Answer")
-
 
 @dataclasses.dataclass(eq=False, slots=True)
-class _Member(Generic[_Item, _Answer]):
+class _Member[Item, Answer]:
     """One caller's item in a batch, with the future for its result."""
 
-    item: _Item
-    answer: asyncio.Future[_Answer | None]  # None: the caller does its work alone
+    item: Item
+    answer: asyncio.Future[Answer | None]  # None: the caller does its work alone
     context: contextvars.Context
     batch: _Batch | None = None
 
@@ -40,13 +36,13 @@ class _Batch:
     timer: asyncio.TimerHandle | None = None  # None: the next batch may start
 
 
-class Batches(Generic[_Item, _Answer]):
+class Batches[Item, Answer]:
     """Batches concurrent work by key, as in a database's group commit. Lives in one event loop."""
 
     def __init__(
         self,
-        split: Callable[[Sequence[_Item]], Sequence[Sequence[int]]],
-        together: Callable[[Sequence[_Item]], Awaitable[Sequence[_Answer | None]]],
+        split: Callable[[Sequence[Item]], Sequence[Sequence[int]]],
+        together: Callable[[Sequence[Item]], Awaitable[Sequence[Answer | None]]],
     ) -> None:
         """`split` sorts the positions of a batch's items into groups, which run side by side.
 
@@ -55,19 +51,19 @@ class Batches(Generic[_Item, _Answer]):
         """
         self._split = split
         self._together = together
-        self._waiting: dict[Hashable, list[_Member[_Item, _Answer]]] = {}  # has the busy keys
+        self._waiting: dict[Hashable, list[_Member[Item, Answer]]] = {}  # has the busy keys
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def join(
-        self, key: Hashable, item: _Item, alone: Callable[[], Awaitable[_Answer]]
-    ) -> _Answer:
+        self, key: Hashable, item: Item, alone: Callable[[], Awaitable[Answer]]
+    ) -> Answer:
         """Returns the item's answer from its group, or else from `alone`, which runs in the
         caller's task. A caller that is cancelled before its batch starts is left out of it."""
         loop = asyncio.get_running_loop()
         if key not in self._waiting:
             self._waiting[key] = []
             loop.call_soon(self._start, key)  # behind all callers that are ready to run now
-        member: _Member[_Item, _Answer]
+        member: _Member[Item, Answer]
         member = _Member(item, loop.create_future(), contextvars.copy_context())
         self._waiting[key].append(member)
         try:
@@ -98,7 +94,7 @@ class Batches(Generic[_Item, _Answer]):
             else:
                 first.answer.set_result(None)
 
-    async def _run(self, group: Sequence[_Member[_Item, _Answer]]) -> None:
+    async def _run(self, group: Sequence[_Member[Item, Answer]]) -> None:
         # A phase of the shared work, such as the wait for a worker, is a phase of every caller.
         current_phases.set([p for member in group for p in member.context.get(current_phases, ())])
         try:

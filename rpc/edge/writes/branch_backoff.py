@@ -104,7 +104,7 @@ class BranchBackoff:
             try:
                 await self._reads.states.confirm(max(0.001, end_s - loop.time()))
                 view = await self._reads.open(path, consistency="local")
-            except (Unavailable, NotFound):
+            except Unavailable, NotFound:
                 return False  # what comes next says so better
             if view.refs.get(ref) != tip:
                 return True

@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from quorepo.cluster.groups import GROUP_DIRECTORY
@@ -44,7 +43,6 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-_T = TypeVar("_T")
 _Check = Callable[[list[bytes], list[bytes], int], Awaitable[list[str]]]  # tips, then as `Find`
 _RefCheck = Callable[[Sequence[RefChange]], Awaitable[list[str]]]  # a reason for each, or ""
 
@@ -302,7 +300,7 @@ class LfsChecker:
             urls += [f"ssh://{host}" for host in hosts if host]
         return urls
 
-    async def _run(self, stored: PackSetDescription, job: Job[_T]) -> _T:
+    async def _run[T](self, stored: PackSetDescription, job: Job[T]) -> T:
         return await self.workers.run(job, stored, self.limits.worker_timeout_s)
 
 

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.history.rule_jobs import COMMITS_LIMIT
 
-_Fault = TypeVar("_Fault")  # false for a tip that has none
 # Takes the accepted tips and `commits_max` of `new_commits`. Returns the fault of each tip.
-Find = Callable[[list[bytes], int], Awaitable[list[_Fault]]]
+# A fault is false for a tip that has none.
+type Find[Fault] = Callable[[list[bytes], int], Awaitable[list[Fault]]]
 
 _NEAR_COMMITS_MIN = 50
 _REFS_PER_COMMIT = 10  # to look up so many refs costs about as much as to check one commit
 
 
-async def find_faults(
-    find: Find[_Fault],
+async def find_faults[Fault](
+    find: Find[Fault],
     near: set[bytes],
     all_accepted: Callable[[], Awaitable[set[bytes]]],
     ref_count: int,
-) -> list[_Fault]:
+) -> list[Fault]:
     """Returns the faults beyond all accepted tips, or none if there is none beyond those in `near`.
 
     There may be very many refs, so `near` is tried first. That walk gives up when it would cost

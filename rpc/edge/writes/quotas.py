@@ -12,7 +12,7 @@ import dataclasses
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from sqlite3 import Connection
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -40,8 +40,6 @@ from quorepo.v1 import rule_pb2
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
-_U = TypeVar("_U")
 
 _FOLLOW_INTERVAL_S = 30.0
 
@@ -275,7 +273,7 @@ class Quotas:
             self._folders.update(quota.folder for quota in _quotas(rows))
         self._rules_index = applied
 
-    async def _with_tallies(self, folders: Collection[str], then: Callable[[], _T]) -> _T:
+    async def _with_tallies[T](self, folders: Collection[str], then: Callable[[], T]) -> T:
         """Calls `then` while the tallies are up to date, and no thread changes them."""
         while True:  # writes to other folders get the lock between two pages of a first count
             done = await self._locked(
@@ -285,21 +283,21 @@ class Quotas:
             if done:
                 return done[0]
 
-    async def _locked(
-        self, count: Callable[[Connection, Connection], _U], then: Callable[[_U], _T]
-    ) -> _T:
+    async def _locked[U, T](
+        self, count: Callable[[Connection, Connection], U], then: Callable[[U], T]
+    ) -> T:
         """Calls `count` in a thread with both states, and `then` with its result, in one turn."""
         directory, storage = map(self._reads.states.reader, (GROUP_DIRECTORY, GROUP_STORAGE))
 
-        def read() -> _U:
+        def read() -> U:
             return directory.read(lambda d: storage.read(lambda s: count(d, s)))
 
-        async def locked() -> _T:
+        async def locked() -> T:
             async with self._lock:
                 return then(await self._reads.states.in_thread(read))
 
         # A cancelled caller must not free the lock while the thread runs.
-        result: _T = await shielded(self._tasks.spawn(locked(), "count for quotas"))
+        result: T = await shielded(self._tasks.spawn(locked(), "count for quotas"))
         return result
 
     def _stored(self, path: str) -> list[Quota]:

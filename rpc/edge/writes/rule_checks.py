@@ -10,7 +10,7 @@ import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.usage import counted_bytes
@@ -55,7 +55,6 @@ class _Fault(NamedTuple):
     advice: str = ""
 
 
-_T = TypeVar("_T")
 # Takes a rule, its changes, and the arguments of `new_history.Find`.
 _Find = Callable[[RefRule, Sequence[RefChange], list[bytes], int], Awaitable[list[_Fault | None]]]
 
@@ -412,13 +411,13 @@ class RuleChecks:
             if fault:
                 self._refuse(change, rule, check, fault.what, fault.advice)
 
-    async def _find_beyond(
+    async def _find_beyond[T](
         self,
         trusted: Sequence[RefRule],
         changes: Sequence[RefChange],
         view: RepositoryView | None,
-        find: Find[_T],
-    ) -> list[_T]:
+        find: Find[T],
+    ) -> list[T]:
         """Returns the faults that `find` reports beyond the refs under the `trusted` rules."""
         refs, head = (view.refs, view.head) if view else ({}, b"")
 
@@ -494,7 +493,7 @@ class RuleChecks:
         faults = await self._run(FindUnsigned(self._packs, tips, accepted, keyring, named))
         return [_Fault(what) if what else None for what in faults]
 
-    async def _run(self, job: Job[_T]) -> _T:
+    async def _run[T](self, job: Job[T]) -> T:
         timeout_s = self._checker.limits.worker_timeout_s
         return await self._checker.workers.run(job, self._objects, timeout_s)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import user_served
@@ -19,8 +19,6 @@ from quorepo.storage.workers.shares import Shares
 
 _FORKS_MAX: Final = 64  # api.calls_max no longer counts them
 
-_T = TypeVar("_T")
-
 
 class UnattendedForks:
     """The forks of this edge that continue without their clients."""
@@ -30,7 +28,7 @@ class UnattendedForks:
         self._shares = Shares(_FORKS_MAX)
         self._running: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def run(self, origin: Origin, fork: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def run[T](self, origin: Origin, fork: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Runs `fork`, after the end of an earlier attempt that its client has left.
 
         If that attempt made the fork, `fork` finds its stored result. Raises what `fork` raises,

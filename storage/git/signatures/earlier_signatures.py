@@ -51,7 +51,7 @@ def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, ce
         if created.timestamp() > time.time() or (expiry and expiry.timestamp() <= time.time()):
             return False
         _verify(payload, signed.body, key.body)
-    except (InvalidSignature, LookupError, OverflowError, RuntimeError, ValueError):
+    except InvalidSignature, LookupError, OverflowError, RuntimeError, ValueError:
         return False
     return True
 
@@ -72,7 +72,7 @@ def may_sign_now(pgp: Any, certificate: bytes, key_id: str, _now_s: int) -> bool
         secret = (_SECRET_KEY if key is packets[0] else _SECRET_SUBKEY) + len(body).to_bytes(4)
         parts = (secret + body if one is key else bytes(one) for one in packets)
         pgp.Tsk.from_bytes(b"".join(parts)).signer()
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         return False
     return True
 

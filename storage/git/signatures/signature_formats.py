@@ -118,7 +118,7 @@ def _why_unusable(armored: bytes) -> str:
                 f"its self-signatures use SHA-1; renew them with `{renew}`, replace a signing "
                 "subkey with `gpg --quick-add-key KEY ed25519 sign`, and export the key again"
             )
-    except (ValueError, RuntimeError):  # it is damaged, which the caller reports
+    except ValueError, RuntimeError:  # it is damaged, which the caller reports
         return ""
     return ""
 
@@ -319,7 +319,7 @@ def signer_of(signature: bytes) -> str:
         _plain_packets(signature)
         (packet,) = _sequoia().packet.PacketPile.from_bytes(signature)
         return str(packet.issuer_key_id or packet.issuer_fingerprint or "")[-16:].upper()
-    except (ValueError, RuntimeError):
+    except ValueError, RuntimeError:
         return ""
 
 
@@ -334,7 +334,7 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
         key = asyncssh.public_key.decode_ssh_public_key(_ssh_key_in(signature))
         allowed = b"signer " + key.export_public_key()
         return asyncssh.validate_sshsig(payload, signature, "signer", allowed, namespace=_NAMESPACE)
-    except (ValueError, RuntimeError):  # the libraries' ways to say no
+    except ValueError, RuntimeError:  # the libraries' ways to say no
         return False
 
 

@@ -168,4 +168,8 @@ def test_another_user_imports_while_a_flood_runs_all_imports(tmp_path):
             request = import_pb2.ImportRepositoryRequest(path=path, url=url)
             return outcome(api.call, api.imports.ImportRepository, request, user.token)
 
-        assert list(map(start, (flood, flood, other), "abc")) == ["OK", "UNAVAILABLE", "OK"]
+        assert list(map(start, (flood, flood, other), "abc", strict=True)) == [
+            "OK",
+            "UNAVAILABLE",
+            "OK",
+        ]

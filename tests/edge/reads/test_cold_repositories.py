@@ -263,7 +263,7 @@ def test_no_worker_keeps_the_space_of_an_evicted_pack(server, work, path, tmp_pa
     def read(name):
         try:
             return Path("/proc", name).read_text()
-        except (FileNotFoundError, ProcessLookupError):  # the thread or the process has ended
+        except FileNotFoundError, ProcessLookupError:  # the thread or the process has ended
             return ""
 
     def mapped():

@@ -141,7 +141,7 @@ def _fetch(address: str, path: str, token: str, commit: str) -> bool:
         timer.start()
         try:
             return b"\x01PACK" in connection.getresponse().read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             timer.cancel()

@@ -10,7 +10,7 @@ import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 from urllib.parse import urlsplit
 
 from quorepo import Client, errors
@@ -18,8 +18,6 @@ from support.git import WorkTree
 from support.lfs_http import Lfs, named
 from support.load.owner import Cluster, Owner
 from support.waiting import eventually
-
-T = TypeVar("T")
 
 _BRANCH = "refs/heads/hoard"
 _FILE_BYTES = 512 * 1024  # the API marks a much larger file, where git shows its diff
@@ -154,10 +152,10 @@ class Hoarder(Owner):
 
     # ---- refusals
 
-    def _until(self, attempt: Callable[[], T]) -> T:
+    def _until[T](self, attempt: Callable[[], T]) -> T:
         return eventually(lambda: [attempt()], what=self.last)[0]
 
-    def _decided(self, call: Callable[[Client, str | None], T]) -> T:
+    def _decided[T](self, call: Callable[[Client, str | None], T]) -> T:
         decided = super()._decided
 
         def attempt() -> T:

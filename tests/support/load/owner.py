@@ -18,7 +18,7 @@ import threading
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 from quorepo import Client, errors
@@ -26,8 +26,6 @@ from quorepo.types import BranchResult, FileAction, RefUpdate, Signature
 from support.api.compared_reads import ComparedReads
 from support.git import WorkTree, git, refs_in, through_the_api
 from support.waiting import eventually
-
-T = TypeVar("T")
 
 ADA = Signature("Ada", "ada@example.org")
 _PATHS = 6
@@ -140,7 +138,7 @@ class Owner:
             step(path)
         self.done[kind] += 1
 
-    def _decided(self, call: Callable[[Client, str | None], T]) -> T:
+    def _decided[T](self, call: Callable[[Client, str | None], T]) -> T:
         """The answer to one call, given with its request id until it is known."""
         request_id = None
         if self._chance.random() < 0.2:
@@ -219,7 +217,7 @@ class Owner:
                 begun = imports.start(
                     new_path, url, authorization=f"Basic {password}", request_id=request_id
                 )
-            except (errors.NotFound, errors.Unavailable, errors.OutcomeUnknown):
+            except errors.NotFound, errors.Unavailable, errors.OutcomeUnknown:
                 return False
             except errors.StorageFull as error:  # the tier's backlog refuses new data for a while
                 self.done[error.reason] += 1

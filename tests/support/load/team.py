@@ -68,7 +68,7 @@ class Keeper(Hoarder):
             return
         try:
             self._patient.tier.evict(self._begin("evict", path), timeout_s=8)
-        except (errors.Unavailable, errors.OutcomeUnknown):
+        except errors.Unavailable, errors.OutcomeUnknown:
             self.done["evictions that failed"] += 1  # a node is away, or the log needs the files
 
     def acknowledged(self):

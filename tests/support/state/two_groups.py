@@ -124,7 +124,7 @@ class _World:
                 command.update_repository.description = detail
                 await self.propose(1, command, 1)
             return place.repository_id
-        except (NotFound, NotDeleted):
+        except NotFound, NotDeleted:
             return ABSENT
         except AlreadyExists:
             return TAKEN

@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from quorepo.cluster.backup.archive.archive import Archive, M
+from google.protobuf.message import Message
+
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import Stamp
 from quorepo.cluster.backup.archive.maintenance.base_intervals import all_logs, base_intervals
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
@@ -33,7 +35,7 @@ class ReadOnce(Archive):
         self._base_faults: dict[str, None] = {}
         self._resume_at: dict[str, Stamp] = {}  # the newest sound base of each log
 
-    def record(self, name: str, kind: type[M]) -> M | None:
+    def record[M: Message](self, name: str, kind: type[M]) -> M | None:
         if place := self._places.get(name):
             size, offset = place
             with self._seeking:  # Windows has no pread

@@ -10,7 +10,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 from google.protobuf import json_format
@@ -41,8 +41,6 @@ _UNDECODABLE = (
     *(ValueError, DecodeError, json_format.ParseError),
     *(RecursionError, SystemError, OverflowError, TypeError),
 )
-
-_T = TypeVar("_T")
 
 
 def envelope(flags: int, data: bytes) -> bytes:
@@ -115,7 +113,7 @@ class Codec(HttpBody):
             raise self._too_large()
         return message
 
-    async def _converted(self, size: int, convert: Callable[[], _T]) -> _T:
+    async def _converted[T](self, size: int, convert: Callable[[], T]) -> T:
         if size <= _ON_LOOP_BYTES_MAX or not self._is_json:
             return convert()
         return await asyncio.get_running_loop().run_in_executor(self._threads, convert)

@@ -37,7 +37,7 @@ def processes(pid):
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         lists = [file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/children")]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return processes(pid) if Path(f"/proc/{pid}").exists() else []  # a thread ended, or all did
     return [fields, *(one for child in " ".join(lists).split() for one in processes(int(child)))]
 

@@ -235,7 +235,7 @@ async def _replay(attacked: Attacked, speaker: str, frames: list[peer_pb2.RaftFr
                 again = peer_pb2.RaftFrame(messages=[*frame.messages, *frame.messages])
                 try:
                     await call.write(again.SerializeToString())
-                except (aio.AioRpcError, asyncio.InvalidStateError):
+                except aio.AioRpcError, asyncio.InvalidStateError:
                     break  # the speaker itself has come back on a newer stream
             call.cancel()
     return taken

@@ -171,7 +171,7 @@ class Node:
 def is_whole(response):
     try:
         return len(response.read()) > LARGE
-    except (http.client.IncompleteRead, ConnectionError):
+    except http.client.IncompleteRead, ConnectionError:
         return False
 
 

@@ -93,8 +93,10 @@ class Watch:
     def _sample(self):
         while not self._stop.wait(0.01):
             name, before, sizes = self._name, self._before, self._sizes()
-            self.added_mib[name] = max(self.added_mib[name], *map(operator.sub, sizes, before))
-            self.total_mib = max(self.total_mib, *map(operator.sub, sizes, self._idle))
+            self.added_mib[name] = max(
+                self.added_mib[name], *map(operator.sub, sizes, before, strict=True)
+            )
+            self.total_mib = max(self.total_mib, *map(operator.sub, sizes, self._idle, strict=True))
             if self.total_mib > KILLED_AT_MIB:
                 kill_node(self._demo.nodes["n1"].pid)
 

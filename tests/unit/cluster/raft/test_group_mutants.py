@@ -176,6 +176,6 @@ def test_schedules_detect_a_removed_safety_rule(name: str, monkeypatch: pytest.M
         for members_change in (False, True):
             try:
                 run_schedule(seed, membership=members_change)
-            except (AssertionError, FatalError):  # a NameError would only show a broken mutant
+            except AssertionError, FatalError:  # a NameError would only show a broken mutant
                 return
     pytest.fail(f"no seed notices that the engine {name}")

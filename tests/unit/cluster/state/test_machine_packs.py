@@ -351,7 +351,7 @@ def test_pack_files_match_the_table_after_crashes_at_any_failpoint(
                                 path.write_bytes(digest)
                     store.apply_batch(rest[:batch], files)
                 break
-            except (Dies, FatalError):
+            except Dies, FatalError:
                 continue  # the process is gone; the next one opens what it left
             finally:
                 store.close()

@@ -310,7 +310,7 @@ def test_any_bytes_as_a_delta(shared_store: PackStore, content: bytes, framed: b
     before = store.quarantined()
     try:
         store.ingest(writer.finish(), limits=LIMITS)
-    except (CorruptPack, LimitExceeded):
+    except CorruptPack, LimitExceeded:
         assert store.quarantined() == before
 
 
@@ -492,7 +492,7 @@ def test_a_damaged_real_pack_is_refused_or_harmless(
     store = PackStore(tmp_path_factory.mktemp("damaged"))
     try:
         store.add(sealed)
-    except (CorruptPack, LimitExceeded):
+    except CorruptPack, LimitExceeded:
         assert store.quarantined() == set()
     else:
         store.fsck()

@@ -124,7 +124,7 @@ class PageKey:
             return b""
         try:
             raw = base64.b64decode(token, altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise InvalidArgument("page_token is not a token of this service") from None
         if raw[:_QUERY_DIGEST_BYTES] != self._digest:
             raise InvalidArgument("page_token belongs to a request with other fields")

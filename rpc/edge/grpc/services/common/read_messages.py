@@ -105,7 +105,7 @@ def decoded_page(
         counts = [*(value[name] for name in numbers), *seen]
         if len(seen) == 2 and all(isinstance(count, int) and count >= 0 for count in counts):
             return dict(value)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         raise InvalidArgument("page_token is not a token of this service") from None
     raise InvalidArgument("page_token is not a token of this service")
 

@@ -23,7 +23,7 @@ ReadCommits = Callable[[Sequence[bytes]], Awaitable[Sequence[commit_pb2.Commit]]
 
 
 async def blame_messages(
-    parts: AsyncGenerator[Part, None],
+    parts: AsyncGenerator[Part],
     revision: common_pb2.Revision,
     read_commits: ReadCommits,
     grouped: bool,
@@ -53,7 +53,7 @@ async def blame_messages(
     yield stream.end(_Response.Trailer(sha256=hunks.digest.digest()))
 
 
-async def _batches(parts: AsyncIterator[Part]) -> AsyncGenerator[list[BlamedLines], None]:
+async def _batches(parts: AsyncIterator[Part]) -> AsyncGenerator[list[BlamedLines]]:
     """Yields the hunks in groups whose commits are read together."""
     batch: list[BlamedLines] = []
     path_bytes = 0

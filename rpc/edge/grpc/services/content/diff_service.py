@@ -86,7 +86,7 @@ def _check_trees(history: History, token: dict[str, Any]) -> None:
     """
     try:
         commits = [bytes.fromhex(text) for text in token.get("commits", [])[:2]]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise InvalidArgument("page_token is not a token of this service") from None
 
     known = {"", history.empty_tree.hex()}

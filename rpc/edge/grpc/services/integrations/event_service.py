@@ -139,7 +139,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
 
     async def _watch(
         self, request: event_pb2.WatchRequest, stream: EventStream
-    ) -> AsyncGenerator[event_pb2.WatchResponse, None]:
+    ) -> AsyncGenerator[event_pb2.WatchResponse]:
         ctx = current_request()
         assert ctx is not None, "every protocol serves its requests inside a context"
         feed, now = self._feed, asyncio.get_running_loop().time

@@ -81,7 +81,7 @@ def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
             with at_every_failpoint(hit):
                 back_up(led := node.lead())
             break
-        except (Killed, OSError, ArchiveUnavailable):
+        except Killed, OSError, ArchiveUnavailable:
             back_up(led if led and isinstance(fault, OSError) else node.lead())
         node.check_restores()
     assert set(passed) == {
