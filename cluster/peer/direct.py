@@ -200,24 +200,9 @@ class DirectConnections:
             return connection
 
 
-class _TlsSocket(IsolatedSocket):
-    """A TLS socket that closes itself if its connection was reset before `wrap_socket`.
-
-    `wrap_socket` takes the descriptor over and then calls `getpeername`. After a reset, Python 3.11
-    raises from there on without closing the descriptor, which the caller can no longer reach.
-    """
-
-    def getpeername(self) -> Any:
-        try:
-            return super().getpeername()
-        except OSError as error:
-            self.close()
-            raise ConnectionResetError("the peer has reset the connection") from error
-
-
 def _context(credentials: Credentials, protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    context.sslsocket_class = _TlsSocket
+    context.sslsocket_class = IsolatedSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(cadata=credentials.ca_pem.decode("ascii"))
     load_pair(context, credentials.certificate_pem, credentials.key_pem)

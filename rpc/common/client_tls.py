@@ -56,8 +56,7 @@ def client_context(*, ca_file: Path | None = None, ca_pem: bytes | None = None) 
     cadata = None if ca_pem is None else ca_pem.decode()
     context = ssl.create_default_context(cafile=ca_file, cadata=cadata)
     context.sslsocket_class = IsolatedSocket
-    # Python 3.13 sets both flags. The strict checks refuse a CA without `keyUsage`, which a plain
-    # `openssl req -x509` makes and git accepts. A partial chain may end at an intermediate CA.
+    # The default strict checks refuse a CA without `keyUsage`, which a plain
+    # `openssl req -x509` makes and git accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

@@ -55,7 +55,7 @@ def _call(
             (SERVICE_ACCOUNT / file).read_text(encoding="ascii").strip()
             for file in ("token", "namespace")
         )
-        # The default context of Python 3.13 refuses the CAs of older Kubernetes clusters.
+        # Python's default context refuses the CAs of older Kubernetes clusters.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.sslsocket_class = IsolatedSocket
         tls.load_verify_locations(SERVICE_ACCOUNT / "ca.crt")

@@ -107,8 +107,8 @@ class _ZipEntry(zipfile.ZipInfo):
     """A zip entry that keeps a non-UTF-8 name as it is and unflagged, as `git archive` does."""
 
     def _encodeFilenameFlags(self) -> tuple[bytes, int]:
-        # zipfile has no public way, and its own way differs between Pythons: from 3.13 on it takes
-        # code page 437 for some names. A test compares the outcome with git's.
+        # zipfile has no public way, and by itself takes code page 437 for some names.
+        # A test compares the outcome with git's.
         name, flags = self.filename.encode("utf-8", "surrogateescape"), self.flag_bits & ~_UTF8_NAME
         try:
             self.filename.encode("utf-8")

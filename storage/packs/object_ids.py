@@ -44,14 +44,14 @@ def detecting_hasher(object_format: ObjectFormat) -> ObjectHasher:
 
 
 def _with_sha1dc() -> ObjectHasher:
-    from quorepo.storage.packs import fast_sha1
+    import sha1dc
 
     def object_id(type_num: int, content: bytes) -> bytes:
-        hasher = fast_sha1.sha1(_HEADERS[type_num] % len(content))
+        hasher = sha1dc.sha1(_HEADERS[type_num] % len(content))
         hasher.update(content)
         try:
             oid: bytes = hasher.digest()
-        except fast_sha1.Sha1CollisionError:
+        except sha1dc.Sha1CollisionError:
             raise _attack(type_num, content) from None
         return oid
 

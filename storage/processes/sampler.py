@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import gc
 import json
 import os
 import re
@@ -177,9 +176,7 @@ def _thread_clocks(threads: list[threading.Thread] | None = None) -> dict[thread
     """The CPU time of each living thread, in nanoseconds."""
     clocks = {}
     for thread in threads or threading.enumerate():
-        # After a fork, Python 3.11 and 3.12 keep the parent's id in the main thread's `native_id`.
-        native_id = os.getpid() if thread is threading.main_thread() else thread.native_id
-        if native_id is not None:
+        if (native_id := thread.native_id) is not None:
             # Linux's id of the thread's clock (MAKE_THREAD_CPUCLOCK). pthread_getcpuclockid gives
             # the same id, but may crash for a thread that has just ended.
             with contextlib.suppress(OSError):
@@ -199,13 +196,7 @@ def _running(threads: list[threading.Thread]) -> list[threading.Thread]:
 
 def _stacks(threads: list[threading.Thread]) -> dict[threading.Thread, _Stack]:
     """Returns each thread's stack, without frame objects: those keep their variables alive."""
-    collects = gc.isenabled()
-    gc.disable()  # a collection inside _current_frames can deadlock Python 3.11
-    try:
-        frames = sys._current_frames()
-    finally:
-        if collects:
-            gc.enable()
+    frames = sys._current_frames()
     return {t: _stack(frames[t.ident]) for t in threads if t.ident and t.ident in frames}
 
 

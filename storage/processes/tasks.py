@@ -16,8 +16,8 @@ log = logging.getLogger(__name__)
 async def shielded[T](work: Awaitable[T]) -> T:
     """Awaits work that continues if the caller is cancelled.
 
-    Since Python 3.14, `asyncio.shield` logs a traceback for every error that comes after the caller
-    has left, even if the task's owner handles it.
+    `asyncio.shield` logs a traceback for every error that comes after the caller has left,
+    even if the task's owner handles it.
     """
     task = asyncio.ensure_future(work)
     try:

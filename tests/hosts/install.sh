@@ -7,10 +7,9 @@ checkout=$(cd "$(dirname "$0")/../.." && pwd)
 target=$checkout/build/hosts
 umask 022
 
-image_python=3.12.15
-guest_python=3.13
+python=3.14.8
 guest_packages=systemd-sysv,udev,dbus,kmod,zstd,initramfs-tools,linux-image-cloud-amd64,e2fsprogs,iproute2,procps
-guest_packages+=,openssh-server,python3-venv,ca-certificates,git,sudo,iptables,docker.io,docker-cli,docker-buildx,docker-compose
+guest_packages+=,openssh-server,ca-certificates,git,sudo,iptables,docker.io,docker-cli,docker-buildx,docker-compose
 
 get() { # FUNCTION INPUTS: runs the function, unless it has run with these inputs
     if [ "$(cat "$1.done" 2>/dev/null)" != "$2" ]; then
@@ -34,8 +33,16 @@ pack() { # FOLDER
     rm -rf --one-file-system "$1"
 }
 
+add_python() { # FOLDER PREFIX OPTION...
+    micromamba create --yes --prefix "$PWD/$1$2" --relocate-prefix "$2" --always-copy "${@:3}" \
+        --override-channels --channel conda-forge "python=$python" pip
+}
+
+# Debian 13's own Python is too old.
 guest() {
     debian trixie guest --include="$guest_packages"
+    add_python guest /opt/quorepo-python
+    ln -s /opt/quorepo-python/bin/python3 guest/usr/local/bin/python3
     pack guest
 }
 
@@ -43,20 +50,17 @@ guest() {
 base() {
     debian bookworm base
     rm -r base/usr/local
-    micromamba create --yes --prefix "$PWD/base/usr/local" --relocate-prefix /usr/local --always-copy --no-pyc \
-        --override-channels --channel conda-forge "python=$image_python" pip
+    add_python base /usr/local --no-pyc
     find base/usr/local -name __pycache__ -prune -exec rm -r {} +
     rm -rf base/usr/local/{conda-meta,include,share} base/dev/*
     pack base
 }
 
 wheels() {
-    local version pip=("$checkout/.venv/bin/python" -m pip) locked=(--no-build-isolation -c "$checkout/deploy/lock.txt")
+    local pip=("$checkout/.venv/bin/python" -m pip) locked=(--no-build-isolation -c "$checkout/deploy/lock.txt")
     "${pip[@]}" wheel "${locked[@]}" --use-pep517 --wheel-dir wheels pysyncobj # it is published only as source
-    for version in "${image_python%.*}" "$guest_python"; do
-        "${pip[@]}" download "${locked[@]}" --dest wheels --find-links wheels --python-version "$version" --only-binary :all: \
-            setuptools "${checkout}[otel,sha1dc]"
-    done
+    "${pip[@]}" download "${locked[@]}" --dest wheels --find-links wheels --python-version "${python%.*}" --only-binary :all: \
+        setuptools "${checkout}[otel,sha1dc]"
 }
 
 if ! hash buildah debootstrap faketime ip mke2fs nft qemu-img qemu-system-x86_64 ssh 2>/dev/null; then
@@ -70,6 +74,6 @@ if ! hash buildah debootstrap faketime ip mke2fs nft qemu-img qemu-system-x86_64
 fi
 mkdir -p "$target"
 cd "$target"
-get wheels "$image_python $guest_python $(cat "$checkout"/{pyproject.toml,deploy/lock.txt} | sha256sum)"
-get base "$image_python"
-get guest "$guest_packages"
+get wheels "$python $(cat "$checkout"/{pyproject.toml,deploy/lock.txt} | sha256sum)"
+get base "$python"
+get guest "$python $guest_packages"

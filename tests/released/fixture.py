@@ -49,8 +49,7 @@ class FixtureDemo(MixedDemo):
     ) -> None:
         [self.release] = [one for one in RELEASES if one.version == version]
         with tarfile.open(FOLDER / f"{version}.tar.xz") as archive:
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-            archive.extractall(folder)
+            archive.extractall(folder, filter="tar")
         for path in folder.rglob("*"):
             os.utime(path)  # as in a copy; a fake clock shifts these times too
         self.folder = folder

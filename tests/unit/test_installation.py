@@ -54,7 +54,7 @@ def like_rhel_9(tmp_path):
         pytest.skip("this machine has a Python that is always found")
     programs = tmp_path / "my programs"
     add_python(programs / "python3", "sys.version_info = (3, 9, 18)")
-    add_python(programs / "python3.12", OLD_SQLITE)
+    add_python(programs / "python3.14", OLD_SQLITE)
     for name in ("sh", "make", "cat", "dirname", "find", "sort"):
         (programs / name).symlink_to(shutil.which(name))
 
@@ -70,12 +70,12 @@ def test_without_a_suitable_python_make_says_so_before_it_installs(like_rhel_9, 
     done = like_rhel_9("make", target, f"VENV={tmp_path}/env")
     assert done.returncode != 0
     assert "python3 is Python 3.9" in done.stderr
-    assert "python3.12 has SQLite 3.36" in done.stderr
+    assert "python3.14 has SQLite 3.36" in done.stderr
     assert "micromamba create" in done.stderr
     assert not (tmp_path / "env").exists()
 
 
-@pytest.mark.parametrize("place", ["my programs/python3.11", ".local/quorepo-python/bin/python3"])
+@pytest.mark.parametrize("place", ["my programs/python3.15", ".local/quorepo-python/bin/python3"])
 def test_a_suitable_python_is_found_unless_the_user_names_another(like_rhel_9, tmp_path, place):
     add_python(tmp_path / place, f"sqlite3.sqlite_version_info = {SQLITE_VERSION_MIN}")
     assert like_rhel_9("sh", "deploy/find_python.sh").stdout == f"{tmp_path / place}\n"

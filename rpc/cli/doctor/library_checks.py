@@ -15,7 +15,7 @@ _LIBRARIES = (  # module, package, what builds it, and the effect of its absence
     ("pysequoia", "pysequoia", "Rust", "OpenPGP keys and signatures are refused"),
     ("zlib_ng.zlib_ng", "zlib-ng", "a C compiler", "pushes and reads take more CPU"),
     (
-        "quorepo.storage.packs.fast_sha1",
+        "sha1dc",
         "sha1dc",
         "Rust (except on x86-64 with glibc 2.34 or newer)",
         "detecting SHA-1 collisions in pushes takes more CPU",

@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 TABLE = Path(__file__).with_name("push_cost.json")
 REWRITE = ".venv/bin/pytest tests/edge/writes/test_push_cost.py --rewrite-costs"
 RISE_PERCENT_MAX = 5
-PINNED = {"Python": "3.11", "SQLite": "3.40.1", "zlib": "1.2.13"}  # of Debian 12, as in CI
+PINNED = {"Python": "3.14", "SQLite": "3.54.1", "zlib": "1.3.2"}  # of conda-forge, as in CI
 OF_ANY_VERSION = ("syncs", "worker starts", "worker jobs", "calls in threads")
 
 

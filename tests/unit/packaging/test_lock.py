@@ -18,7 +18,7 @@ EXTRAS = PYPROJECT["project"]["optional-dependencies"]
 WANTED = sum(EXTRAS.values(), PYPROJECT["project"]["dependencies"])
 PLATFORMS = [
     {"python_version": python, "python_full_version": f"{python}.0", "platform_machine": machine}
-    for python in ("3.11", "3.12", "3.13", "3.14", "3.15")
+    for python in ("3.14", "3.15")
     for machine in ("x86_64", "aarch64")
 ] + [{"sys_platform": "win32"}, {"sys_platform": "darwin"}]
 

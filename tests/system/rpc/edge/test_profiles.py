@@ -107,7 +107,7 @@ def test_workers_that_end_and_start_meanwhile_are_in_the_profile(demo, work, pat
 
 
 def test_a_worker_that_verifies_pushes_shows_its_functions(demo, work, path):
-    """A worker is a fork, whose main thread has its parent's id in Python 3.11 and 3.12."""
+    """A worker is a fork, so its main thread's id is not the one that it was started with."""
     work.commit("First", {"file": bytes(60_000_000)})  # quick to send, and slow to verify
     work.git("repack", "-adq")
     pushes = (f"{path}-{number}" for number in itertools.count())

@@ -13,7 +13,7 @@ from support.git import WorkTree
 pytestmark = pytest.mark.system
 
 BRANCH = "café-日本-🌱"
-# conda-forge's 3.11.0 lacks these names, and Red Hat's Python refuses these hashes in FIPS mode.
+# A Python built with old headers lacks these names, and one in FIPS mode refuses these hashes.
 SITECUSTOMIZE = """
 import fcntl, functools, hashlib, os, signal, socket
 

@@ -1,6 +1,5 @@
 """New objects are hashed with collision detection. A stand-in library reports the attacks."""
 
-import collections.abc
 import sys
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -10,7 +9,6 @@ import pytest
 from support.repositories.packing import PackStore, PackWriter
 
 from quorepo.rpc.cli.doctor.library_checks import check_libraries
-from quorepo.storage import packs
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
@@ -20,7 +18,6 @@ from quorepo.storage.packs.object_ids import detecting_hasher, plain_hasher
 from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES
 from quorepo.storage.verify import resolve
 
-FAST = "quorepo.storage.packs.fast_sha1"
 MARKED = b"an ordinary text, which the stand-in takes for an attack"
 ATTACK = f"blob {ObjectFormat.SHA1.object_id(b'blob', MARKED).hex()} appears to be part of a SHA-1"
 
@@ -28,8 +25,7 @@ ATTACK = f"blob {ObjectFormat.SHA1.object_id(b'blob', MARKED).hex()} appears to 
 @pytest.fixture(params=["libgit2", "sha1dc"] if find_spec("sha1dc") else ["libgit2"])
 def library(request, monkeypatch):
     if request.param == "libgit2":
-        monkeypatch.delattr(packs, "fast_sha1", raising=False)
-        monkeypatch.setitem(sys.modules, FAST, None)
+        monkeypatch.setitem(sys.modules, "sha1dc", None)
     detecting_hasher.cache_clear()
     yield request.param
     detecting_hasher.cache_clear()
@@ -49,17 +45,17 @@ def detects(library, monkeypatch):
         monkeypatch.setattr(libgit2_sha1._of_thread, "objects", SimpleNamespace(write=write))
         return
 
-    from quorepo.storage.packs import fast_sha1
+    import sha1dc
 
     class Sha1(bytearray):
-        update, real = bytearray.extend, staticmethod(fast_sha1.sha1)
+        update, real = bytearray.extend, staticmethod(sha1dc.sha1)
 
         def digest(self):
             if self.endswith(MARKED):
-                raise fast_sha1.Sha1CollisionError
+                raise sha1dc.Sha1CollisionError
             return self.real(bytes(self)).digest()
 
-    monkeypatch.setattr(fast_sha1, "sha1", Sha1)
+    monkeypatch.setattr(sha1dc, "sha1", Sha1)
 
 
 @pytest.mark.parametrize("object_format", ObjectFormat)
@@ -68,7 +64,6 @@ def test_ordinary_objects_keep_their_ids(library, object_format):
         for content in (b"", b"text\0", bytes(100_000)):
             expected = object_format.object_id(name, content)
             assert detecting_hasher(object_format)(number, content) == expected
-    assert hasattr(collections.abc, "Buffer") == (sys.version_info >= (3, 12))
     is_missing = any("because sha1dc" in one.what for one in check_libraries())
     assert is_missing == (library == "libgit2")
 
