@@ -178,7 +178,7 @@ class CoreClient:
                 ("grpc.use_local_subchannel_pool", 1),
             ],
         )
-        self._stub: Any = core_pb2_grpc.CoreStub(self._channel)
+        self._stub = core_pb2_grpc.CoreStub(self._channel)
         self._calls = CoreCalls(socket_path)
         self._batches = ProposalBatches(self._calls, proposals or ProposalsSection())
 

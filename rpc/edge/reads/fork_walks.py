@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import time
 from collections.abc import Callable, Collection, Mapping
 
@@ -174,4 +173,4 @@ class ForkWalks:
 def _pointer_id(view: RepositoryView, file: LfsRow) -> bytes:
     """The id of the blob that git-lfs writes for a file."""
     blob = Pointer(file.oid, file.size).blob()
-    return hashlib.new(view.object_format.value, b"blob %d\0%b" % (len(blob), blob)).digest()
+    return view.object_format.object_id(b"blob", blob)
