@@ -21,16 +21,19 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6.0.0
+        with:
+          python-version-file: .python-version
       - run: make test
 
-  debian-13: # its own Python and git, a clone of depth 1, no compiler, no root, and a strict umask
+  debian-13: # its own git, a clone of depth 1, no compiler, no root, and a strict umask
     runs-on: ubuntu-24.04
     container:
-      image: debian:13
+      image: python:3.14-slim-trixie
       options: --init
     timeout-minutes: 20
     steps:
-      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git make python3-venv
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git make
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false

@@ -20,6 +20,9 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6.0.0
+        with:
+          python-version-file: .python-version
       - id: names
         run: |
           version=$(python3 -c 'import runpy; print(runpy.run_path("quorepo/version.py")["__version__"])')

@@ -21,6 +21,9 @@ jobs:
         with:
           micromamba-version: "2.9.0-0"
           init-shell: none
+      - uses: actions/setup-python@v6.0.0
+        with:
+          python-version-file: .python-version
       - name: Replace all pins with the newest versions
         run: |
           make lock

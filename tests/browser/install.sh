@@ -3,8 +3,8 @@
 # bad moments and is asked three times. What can't be had is named, and the tests are skipped.
 set -euo pipefail
 target=$(cd "$(dirname "$0")/../.." && pwd)/build/browser
-axe=axe-core-4.14.1
-axe_sha512=1477dafa598d8d065f273d6af302aa203c02e83131707b7fa648cd41bd3d6b734f8c22a0dab86ee6a6f64b8afbe804b214d36db85a2826965edfb3a0b9d546b5
+axe=axe-core-4.14.2
+axe_sha512=3cec8388c51c06562f28bc5b753dfb91e4eb1e65cfca92f999d49b237b5e2f50f48550f85b2464cffa9267cc604bec671dfd745b671dd52b3a5733165fb71558
 
 get() { # NAME FUNCTION
     local pause

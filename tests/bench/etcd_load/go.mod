@@ -1,5 +1,5 @@
 module etcdload
 
-go 1.24
+go 1.27.0
 
-require go.etcd.io/etcd/client/v3 v3.5.30
+require go.etcd.io/etcd/client/v3 v3.7.5

@@ -1,7 +1,7 @@
 // The modules that docs/api-clients.md gets for gRPC. tests/clients/test_go.py compares them.
 module quorepo/tests/clients/grpcgo
 
-go 1.26.8
+go 1.27.0
 
 tool (
 	google.golang.org/grpc/cmd/protoc-gen-go-grpc
