@@ -105,6 +105,10 @@ def test_empty_report_is_a_failure(verify):
     assert verify(None, has_n1=False)[0] == 3
 
 
-@pytest.mark.parametrize(("report", "code"), [(idle(0), 3), (idle(1), 0), (running(0), 0)])
-def test_show_fails_for_a_member_that_has_no_pass_to_show(verify, report, code):
+@pytest.mark.parametrize(("report", "code"), [(idle(0), 3), (idle(1), 0), (running(0), 3)])
+def test_show_fails_for_a_member_that_has_finished_no_pass(verify, report, code):
     assert verify(report, options=["--show"])[::2] == (code, 0)
+
+
+def test_no_wait_succeeds_once_the_pass_has_started(verify):
+    assert verify(running(0), options=["--no-wait"])[::2] == (0, 1)
