@@ -123,7 +123,7 @@ def _to_proxy(proxy_url: str, timeout_s: float | None, target: str = "") -> sock
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if not target:
             return made
-        # `set_tunnel` tells no status, and older versions of Python misspell IPv6 addresses there.
+        # `set_tunnel` does not report the proxy's status.
         connection.request("CONNECT", target, headers={"Host": target, **_proxy_headers(proxy_url)})
         with http.client.HTTPResponse(made, method="CONNECT") as answer:
             answer.begin()

@@ -50,7 +50,7 @@ def server(key):
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"\n{user}')
     with serving_api(
         folder / "data",
-        ssh={"host_key_file": folder / "host"},
+        ssh={"host_key_files": [folder / "host"]},
         git={"hidden_refs": [HIDDEN]},
         limits={"object_bytes_max": OBJECT_BYTES_MAX, "refs_per_transaction_max": 2},
         callbacks={"allow_http": True, "allow_private": True},
