@@ -37,7 +37,7 @@ def _run() -> int:
     from quorepo.cluster.backup.archiver.archiver_node import OwnNode
     from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
     from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
-    from quorepo.cluster.backup.site.fence_record import FenceRecord
+    from quorepo.cluster.backup.fence_record import FenceRecord
     from quorepo.cluster.tier.stores import TierAndArchive
     from quorepo.cluster.tier.tier_tasks import TierTasks
     from quorepo.rpc.config.node_config import load_config

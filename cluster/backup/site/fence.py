@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.site.fence_record import FenceRecord, superseded_error
+from quorepo.cluster.backup.fence_record import FenceRecord, superseded_error
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.processes.logs import fields

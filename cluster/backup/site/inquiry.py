@@ -21,7 +21,7 @@ from quorepo.cluster.backup.archive.timelines import (
     timeline_name,
     timeline_numbers,
 )
-from quorepo.cluster.backup.site.fence_record import FenceRecord
+from quorepo.cluster.backup.fence_record import FenceRecord
 
 _TIMEOUT_S = 3.0
 _LISTING_INTERVAL_S = 60.0

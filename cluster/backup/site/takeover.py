@@ -26,6 +26,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnu
 from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.former_safeguards import (
@@ -41,7 +42,6 @@ from quorepo.cluster.backup.site.disagreements import (
     different_from_first,
     find_disagreements,
 )
-from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import renewed_fence_record
 from quorepo.cluster.backup.site.longest_log import LogExtension, LongestLog, ScratchState
 from quorepo.cluster.disk.identity import NodeIdentity

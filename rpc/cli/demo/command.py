@@ -145,7 +145,7 @@ def command(
 
 
 def _restore(source: ArchiveOptions, at: datetime | Revision | None, layout: DemoLayout) -> None:
-    from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
+    from quorepo.cluster.backup.fence_record import REHEARSAL_FILE
     from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_demo
     from quorepo.rpc.config.node_config import load_config
 

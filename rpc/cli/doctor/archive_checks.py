@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.cluster.backup.site.fence_record import FenceRecord
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.storage.errors import ConfigError, Rejected

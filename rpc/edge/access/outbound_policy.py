@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 
-from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
+from quorepo.cluster.backup.fence_record import REHEARSAL_FILE
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.storage.errors import QuorepoError

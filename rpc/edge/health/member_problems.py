@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from quorepo.cluster.backup.site.fence_record import superseded_text
+from quorepo.cluster.backup.fence_record import superseded_text
 from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, FIX_THE_RECORD
 from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.members.lag import LAG_MS_MAX

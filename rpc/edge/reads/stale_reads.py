@@ -18,7 +18,7 @@ import asyncio
 import logging
 from typing import Any
 
-from quorepo.cluster.backup.site.fence_record import superseded_error
+from quorepo.cluster.backup.fence_record import superseded_error
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import age_text
 from quorepo.rpc.config.git_settings import GitSection

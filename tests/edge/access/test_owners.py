@@ -4,7 +4,7 @@ import pytest
 from support.access import add_user, create, grant, mint, revoke_token
 from support.edge import TOKEN
 
-from quorepo.cluster.backup.site.fence_record import REHEARSAL_FILE
+from quorepo.cluster.backup.fence_record import REHEARSAL_FILE
 from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.access.outbound_policy import OutboundPolicy
 from quorepo.rpc.edge.request.rights import Resource

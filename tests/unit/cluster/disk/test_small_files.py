@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from quorepo.cluster.backup.site.fence_record import FenceRecord
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.disk import boots
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.rpc.edge.reads import saved_totals

@@ -10,7 +10,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.maintenance.overview import overview
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archiver.archiver_tasks import ArchiveScanner
-from quorepo.cluster.backup.site.fence_record import FenceRecord
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import Inquiry
 from quorepo.internal.v1.archive_pb2 import Timeline
 

@@ -9,8 +9,8 @@ from support.state.state_log import START_MS, command, transaction, update
 
 from quorepo.cluster.backup.archive import succession
 from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
-from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import Inquiry
 from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.proposals import Answer
