@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 
 from google.protobuf import json_format
@@ -94,8 +94,8 @@ class SafeguardWatch:
     async def run(
         self,
         others: Callable[[], Collection[str] | None],
-        ask: Callable[[], Awaitable[Iterable[CoreStatus]]],
-        last_answers: Callable[[], Iterable[CoreStatus]],
+        ask: Callable[[], Awaitable[Collection[CoreStatus]]],
+        last_answers: Callable[[], Collection[CoreStatus]],
     ) -> None:
         """Follows the members until it is cancelled.
 
@@ -109,7 +109,7 @@ class SafeguardWatch:
                 await self.hear(members, await ask() if self.known.incomplete else last_answers())
             await next_tick(_FIRST_INTERVAL_S if self.known.incomplete else _INTERVAL_S)
 
-    async def hear(self, others: Collection[str], statuses: Iterable[CoreStatus]) -> None:
+    async def hear(self, others: Collection[str], statuses: Collection[CoreStatus]) -> None:
         """Takes the safeguards of the other members from their statuses, and saves them."""
         answers = {status.node: status.safeguards.members for status in statuses}
         # A member's own word counts most, and hearsay only for one that this node has never heard.
@@ -117,9 +117,13 @@ class SafeguardWatch:
         found |= self.known.members
         found |= {name: members.get(name, Safeguards()) for name, members in answers.items()}
 
+        # Another new disk knows no more than this one. But founders have only each other.
+        has_heard_enough = 2 * (1 + len(answers)) > 1 + len(others) or any(
+            not status.safeguards.incomplete for status in statuses
+        )
         known = MemberSafeguards(
             members={name: one for name, one in found.items() if name in others},
-            incomplete=self.known.incomplete and bool(others) and not answers,
+            incomplete=self.known.incomplete and not has_heard_enough,
         )
         await asyncio.to_thread(self._save, known)
         self.known = known

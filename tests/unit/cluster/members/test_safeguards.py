@@ -1,5 +1,7 @@
 """What a core learns, remembers and forgets of its members' hidden refs and retentions."""
 
+import pytest
+
 from quorepo.cluster.members.safeguards import FILE_NAME, SafeguardWatch, read_safeguards
 from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.internal.v1.core_pb2 import CoreStatus
@@ -29,6 +31,14 @@ async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
     await new.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     assert new.in_force() == STRICT
     assert not read_safeguards(tmp_path / "n2").incomplete
+
+
+@pytest.mark.parametrize(("others", "incomplete"), [("n1 n2 n3 n5", True), ("n1 n5", False)])
+async def test_new_disks_trust_each_other_only_as_a_majority(tmp_path, others, incomplete):
+    """Nodes that are added together must hear an old one, but founders have only each other."""
+    new = start(tmp_path, "n4", is_new_disk=True)
+    await new.hear(others.split(), [status_of(start(tmp_path, "n5", is_new_disk=True))])
+    assert new.known.incomplete == incomplete
 
 
 async def test_a_member_that_is_down_counts_until_it_is_removed(tmp_path):
