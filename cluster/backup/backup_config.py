@@ -48,8 +48,8 @@ class BackupSection(StoreSection):
     )
     allow_unencrypted: bool = Field(
         False,
-        description="Whether a cluster may begin its first archive without `key_file`. Whoever "
-        "reads such an archive can mint tokens, and use the integrations' secrets.",
+        description="Whether a cluster may begin an archive without `key_file`. Whoever reads "
+        "such an archive can mint tokens, and use the integrations' secrets.",
     )
     segment_interval_s: float = Field(
         2.0, gt=0, description="Seconds that new log entries wait before they are archived."

@@ -41,27 +41,37 @@ class FenceRecord:
     location: str = ""  # of the archive in which the node saw the record of `timeline`
     timeline: int = 0
     superseded_by: int = 0  # a later timeline; final
+    is_encrypted: bool = False  # that archive; 0.14.0 did not record it
 
     @classmethod
     def read(cls, data_dir: Path, cluster_id: str) -> FenceRecord:
         """Reads this cluster's record, or a blank one. Raises FatalError (EXIT_CONFIG)."""
+        found = cls._load(data_dir)
+        return found if found and found.cluster_id == cluster_id else cls(cluster_id)
+
+    @classmethod
+    def had_unencrypted_archive(cls, data_dir: Path) -> bool:
+        """Whether the node's last archive had no key, also under a former cluster id."""
+        try:
+            found = cls._load(data_dir)
+        except FatalError, OSError:  # the core reports the damage, and it proves no consent
+            return False
+        return found is not None and not found.is_encrypted
+
+    @classmethod
+    def _load(cls, data_dir: Path) -> FenceRecord | None:
         try:
             stored = decode_checked((data_dir / _FILE).read_bytes())
-            found = cls(*(stored[field.name] for field in dataclasses.fields(cls)))
+            stored.setdefault("is_encrypted", False)
+            return cls(**{field.name: stored[field.name] for field in dataclasses.fields(cls)})
         except FileNotFoundError:
-            return cls(cluster_id)
+            return None
         except (ValueError, KeyError, TypeError) as error:
             raise FatalError(
                 f"{data_dir / _FILE} is damaged ({error}); remove it, and the node asks the "
                 "archive again whether its cluster was superseded",
                 exit_code=FatalError.EXIT_CONFIG,
             ) from error
-        return found if found.cluster_id == cluster_id else cls(cluster_id)
-
-    @staticmethod
-    def exists(data_dir: Path) -> bool:
-        """Whether the node has ever seen an archive of its cluster, also under a former id."""
-        return (data_dir / _FILE).exists()
 
     def save(self, data_dir: Path) -> None:
         write_durably(data_dir / _FILE, encode_checked(dataclasses.asdict(self)))

@@ -138,7 +138,7 @@ def _problems_and_warnings(config: str, files: bool) -> tuple[list[str], list[st
     backup = loaded.backup
     if backup.url and not (backup.key_file or backup.allow_unencrypted):
         # No warning, which --strict would count: a cluster that has an archive needs neither.
-        note("a cluster's first archive needs backup.key_file, or backup.allow_unencrypted = true")
+        note("a new archive needs backup.key_file, or backup.allow_unencrypted = true")
 
     if not files:
         return [], []

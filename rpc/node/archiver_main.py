@@ -64,8 +64,8 @@ def _run() -> int:
             tier.run()
         threading.Thread(target=tier.run, name="tier", daemon=True).start()
     open_tier = (lambda: stores.tier) if config.tier.url else None
-    had_archive = FenceRecord.exists(data_dir)
-    archiver = Archiver(config.backup, node, open_tier, had_archive=had_archive)
+    was_unencrypted = FenceRecord.had_unencrypted_archive(data_dir)
+    archiver = Archiver(config.backup, node, open_tier, was_unencrypted=was_unencrypted)
     trial = TrialProcess(arguments.config, data_dir)
 
     def run_trial() -> None:

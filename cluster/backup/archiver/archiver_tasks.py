@@ -51,10 +51,10 @@ class Archiver:
         node: OwnNode,
         open_tier: OpenTier | None = None,
         *,
-        had_archive: bool = False,
+        was_unencrypted: bool = False,
     ) -> None:
-        """With `had_archive`, a new archive needs no key: a refusal would stop a working backup."""
-        self._allow_unencrypted = config.allow_unencrypted or had_archive
+        """If the last archive `was_unencrypted`, a new one needs no key either."""
+        self._allow_unencrypted = config.allow_unencrypted or was_unencrypted
         self._config, self._node, self._open_tier = config, node, open_tier
         self.view = self._ask_core(0)
         self._groups = sorted(self.view.groups)

@@ -84,7 +84,7 @@ class OwnTimeline:
     def _check_claim(self, wanted: archive_pb2.Timeline, former_id: str) -> None:
         numbers = timeline_numbers(self.archive)
         if not numbers:
-            self._check_key(wanted)
+            self._check_key()
             return
         newest = read_timeline(self.archive, numbers[-1])
         if newest and newest.cluster_id == self._cluster_id:
@@ -97,13 +97,12 @@ class OwnTimeline:
         owner = f"cluster {newest.cluster_id}" if newest else "an unknown cluster"
         raise _foreign(f"timeline {numbers[-1]} belongs to {owner}")
 
-    def _check_key(self, wanted: archive_pb2.Timeline) -> None:
-        """Refuses to begin a cluster's first archive without a key, unless that is allowed."""
-        had_archive = self._owned or wanted.cause == "restore"
-        if not (self.archive.sealer.key_id or self._allow_unencrypted or had_archive):
+    def _check_key(self) -> None:
+        """Refuses to begin an archive without a key, unless that is allowed or it was emptied."""
+        if not (self.archive.sealer.key_id or self._allow_unencrypted or self._owned):
             raise ArchiveUnusable(
-                "a cluster's first archive needs a key, because it holds the key that signs tokens "
-                "and the integrations' secrets",
+                "a new archive needs a key, because it holds the key that signs tokens and the "
+                "integrations' secrets",
                 next_step="on every node, set backup.key_file, or else backup.allow_unencrypted = "
                 "true, and restart it; see docs/backup.md",
             )

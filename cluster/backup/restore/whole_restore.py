@@ -24,6 +24,7 @@ from quorepo.cluster.backup.archive.bases import ArchiveListing
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
 from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.restore.former_safeguards import laxer_settings, refuse_laxer
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
@@ -59,6 +60,7 @@ class Order:
     disk: TargetDisk
     backup_url: str
     backup_key_file: Path | None
+    allow_unencrypted: bool
     tier: TierOrder | None
     lease_s: float
     limits: StorageLimits
@@ -107,7 +109,7 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
 
 def refuse_hopeless(order: Order, report: Report) -> None:
     """Raises Rejected if the archive lacks something or is too new, the configuration is laxer
-    than the old cluster's, or the disk lacks space."""
+    than the old cluster's or lacks its encryption, or the disk lacks space."""
     if not report["whole"] and not order.allow_partial:
         lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
         last = report["last_whole_moment"]
@@ -125,6 +127,12 @@ def refuse_hopeless(order: Order, report: Report) -> None:
         )
     if not order.allow_laxer_settings:
         refuse_laxer(report["laxer_settings"])
+    is_unencrypted = order.backup_url and not order.backup_key_file
+    if is_unencrypted and order.wanted.archive.sealer.key_id and not order.allow_unencrypted:
+        raise Rejected(
+            "the archive to restore from is encrypted, and this configuration's backup has no key",
+            next_step="set backup.key_file, or else backup.allow_unencrypted = true",
+        )
     if report["needed_bytes"] + order.reserve_bytes > report["free_bytes"]:
         raise Rejected(
             f"the restore needs {report['needed_bytes']:,} bytes beside storage.reserve_bytes "
@@ -224,6 +232,8 @@ class _Run:
     def _install(self, plan: Plan, cluster_id: str) -> None:
         disk = self._order.disk
         founding = disk.found(cluster_id)
+        is_encrypted = bool(self.wanted.archive.sealer.key_id)
+        FenceRecord(cluster_id, is_encrypted=is_encrypted).save(disk.data_dir)
         for group, rebuilt in plan.groups.items():
             absent = {*self.lost, *plan.stored[group]}
             merge_smallest_packs(rebuilt.state, self._scratch(group), self._order.limits, absent)

@@ -36,7 +36,8 @@ def renewed_fence_record(archive: Archive, known: FenceRecord) -> FenceRecord:
         was_seen = (known.location, known.timeline) == (location, number)
         if owner == known.cluster_id or (owner is None and was_seen):
             later = numbers[-1] if numbers[-1] > number else 0
-            return FenceRecord(known.cluster_id, location, number, later or known.superseded_by)
+            superseded_by, is_encrypted = later or known.superseded_by, bool(archive.sealer.key_id)
+            return FenceRecord(known.cluster_id, location, number, superseded_by, is_encrypted)
     if known.location == location and numbers and 0 < known.timeline < numbers[0]:
         # The archive was emptied, and a successor has filled it again.
         return dataclasses.replace(known, superseded_by=numbers[-1])

@@ -49,10 +49,10 @@ def _of_owner(machine: Machine) -> Finding:
     archive = Archive(Bucket(backup.url, timeout_s=machine.timeout_s), sealer)
     where = archive.bucket.url.location
     newest = read_timeline(archive, max(timeline_numbers(archive), default=1))
-    may_begin = backup.key_file or backup.allow_unencrypted or FenceRecord.exists(node.data_dir)
-    if newest is None and not may_begin:
+    may_begin = backup.key_file or backup.allow_unencrypted
+    if newest is None and not (may_begin or FenceRecord.had_unencrypted_archive(node.data_dir)):
         step = "set backup.key_file, or else backup.allow_unencrypted = true"
-        return Finding(_NUMBER, "warning", "a cluster's first archive needs a key", step)
+        return Finding(_NUMBER, "warning", "a new archive needs a key", step)
     if newest is None:
         return Finding(_NUMBER, "info", f"{where} has no timeline yet", "quorepo backup now")
     what = f"timeline {newest.number} of {where} belongs to cluster {newest.cluster_id}"

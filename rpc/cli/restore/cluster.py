@@ -141,6 +141,7 @@ def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = Fa
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
+        allow_unencrypted=backup.allow_unencrypted or is_rehearsal,
         tier=TierOrder(tier.url, tier.key_file, is_rehearsal) if tier.url else None,
         lease_s=backup.lease_s,
         say=note,

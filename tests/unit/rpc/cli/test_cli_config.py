@@ -106,7 +106,7 @@ def test_validate_says_that_a_first_archive_needs_a_key(run: Run, config: Path) 
         backup = {"QUOREPO_BACKUP__URL": "file:///a", "QUOREPO_BACKUP__ALLOW_UNENCRYPTED": allowed}
         result = run("config", "validate", "--config", str(config), **backup)
         assert result.exit_code == 0
-        return "first archive needs backup.key_file" in result.stderr
+        return "new archive needs backup.key_file" in result.stderr
 
     assert (says_so("false"), says_so("true")) == (True, False)
 

@@ -335,20 +335,25 @@ def test_no_purge_is_noted_in_an_archive_that_a_twin_has_continued(node):
     assert not node.archive.purged()
 
 
-def upload_as_leader(node, root, had_archive=False, **config):
+def upload_as_leader(node, root, was_unencrypted=False, **config):
     """Runs one round of a new archiver process."""
     node.wait = lambda _: archiver_pb2.CoreBackup(cluster_id="own", groups={1: {"leading_term": 1}})
-    Archiver(BackupSection(url=root.as_uri(), **config), node, had_archive=had_archive)._upload(1)
+    Archiver(
+        BackupSection(url=root.as_uri(), **config), node, was_unencrypted=was_unencrypted
+    )._upload(1)
 
 
-def test_a_first_archive_without_a_key_is_refused(node, root):
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_new_archive_without_a_key_is_refused(node, root, is_restored):
+    if is_restored:
+        node.machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
     with pytest.raises(ArchiveUnusable, match=r"needs a key.*backup\.allow_unencrypted"):
         upload_as_leader(node, root)
     assert not objects(root)
 
 
-@pytest.mark.parametrize("why", ["key", "allowed", "running", "new url", "restored"])
-def test_an_archive_is_written_with_a_key_or_consent_or_after_another(node, root, tmp_path, why):
+@pytest.mark.parametrize("why", ["key", "allowed", "running", "new url"])
+def test_an_archive_needs_a_key_or_consent_unless_the_last_had_none(node, root, tmp_path, why):
     config = {"allow_unencrypted": why == "allowed"}
     if why == "key":
         config["key_file"] = key = tmp_path / "key"
@@ -356,10 +361,8 @@ def test_an_archive_is_written_with_a_key_or_consent_or_after_another(node, root
         key.write_text("ab" * 32)
     elif why == "running":
         node.lead()
-    elif why == "restored":
-        node.machine.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
 
-    upload_as_leader(node, root, had_archive=why == "new url", **config)
+    upload_as_leader(node, root, was_unencrypted=why == "new url", **config)
 
     assert list(root.glob("log/*/1/receipts/*"))
 

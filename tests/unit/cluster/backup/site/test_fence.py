@@ -8,6 +8,7 @@ import pytest
 from support.state.state_log import START_MS, command, transaction, update
 
 from quorepo.cluster.backup.archive import succession
+from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
@@ -168,3 +169,17 @@ def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, 
         assert ask(known) == known
     claim(archive, NEXT)
     assert ask(known).superseded_by == 2
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_a_node_remembers_whether_its_archive_was_encrypted(tmp_path, has_key):
+    """Only a cluster whose archive had no key may begin the next one without."""
+    url, key = (tmp_path / "old").as_uri(), tmp_path / "key" if has_key else None
+    if key:
+        key.touch(0o600)
+        key.write_text("ab" * 32)
+    claim(Archive.open(url, key, create=True), Timeline(number=1, cluster_id="old"))
+    assert not FenceRecord.had_unencrypted_archive(tmp_path)
+
+    Inquiry(url, key, 0)(FenceRecord("old")).save(tmp_path)
+    assert FenceRecord.had_unencrypted_archive(tmp_path) != has_key
