@@ -129,6 +129,16 @@ def test_a_second_repository_is_not_reported_as_deleted(client, team, once):
 
 
 @pytest.mark.usefixtures("first_node")
+def test_a_second_repositorys_past_is_not_reported_as_closed(client, team, once):
+    first, second = (client.repositories.create(f"{team}/{name}").path for name in "ab")
+    client.repositories.update(second, past_open=True)
+    client.repositories.update(first, past_open=False, **once)
+    with pytest.raises(errors.ApiError, match=REUSED):
+        client.repositories.update(second, past_open=False, **once)
+    client.repositories.update(first, past_open=False, **once)
+
+
+@pytest.mark.usefixtures("first_node")
 def test_a_retry_may_have_other_chunks_another_token_or_another_batch(api, client, app, once):
     first = in_pieces(api, app, once["request_id"], [b"a", b"b", b"c"])
     assert in_pieces(api, app, once["request_id"], [b"ab", b"c"]) == first

@@ -71,7 +71,7 @@ def _essence(message: Any) -> Any:
     # After a rename, a retry may use the new path. A batch's item may get its id from the node.
     if "repository" in fields:
         message = _without(message, "repository", "request_id")
-    elif message.DESCRIPTOR.name in _BY_PATH:
+    elif message.DESCRIPTOR.name in _BY_PATH and not _changes_access(message):
         message = _without(message, "path")
     elif getattr(getattr(message, "header", None), "repository", ""):
         return _essence(message.header)
@@ -85,6 +85,12 @@ def _essence(message: Any) -> Any:
         message = copy.copy(message)
         message.token.ClearField("sha256")
     return message
+
+
+def _changes_access(message: Any) -> bool:
+    """Returns whether the directory stores the result. All repositories share its request ids, so
+    only the path tells a retry from the same change of another repository."""
+    return "past_open" in message.DESCRIPTOR.fields_by_name and message.HasField("past_open")
 
 
 def _without(message: Any, *names: str) -> Any:
