@@ -61,7 +61,7 @@ from quorepo.storage.operations.operation_jobs import (
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-_ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
+ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
 _MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _MADE_AT_ONCE_ACTIONS_MAX = 100
@@ -343,7 +343,7 @@ class Operations:
                 "objects were pruned concurrently", next_step="retry with the same request id"
             )
 
-        can_override = self._directory.level >= _ALLOW_MISSING_LEVEL
+        can_override = self._directory.level >= ALLOW_MISSING_LEVEL
         verified = Verified(
             Target(view.path, view, view.object_format),
             built.packs,

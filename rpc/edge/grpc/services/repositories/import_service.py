@@ -36,6 +36,7 @@ from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.rpc.edge.writes.server_commits import ALLOW_MISSING_LEVEL
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
@@ -47,7 +48,6 @@ PB = import_pb2
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _WAIT_S_MAX = 600.0
 _PACK_HEADER_BYTES = 12
-_ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _MESSAGE_CHARACTERS_MAX = 1000
 _ASK_S = 5.0  # for another node to say what it knows
 _NAME_IN_URL = re.compile(r"https?://[^?#]*/([\w-]{1,60})(?:\.git)?/?")
@@ -118,7 +118,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 self._new.check_space()
                 # Below that level, the caller could not ask for an exception.
                 refuses = (
-                    not header.allow_missing_lfs and self._cluster.level >= _ALLOW_MISSING_LEVEL
+                    not header.allow_missing_lfs and self._cluster.level >= ALLOW_MISSING_LEVEL
                 )
                 made = await self._from_bundle(path, origin, incoming, refuses_pointers=refuses)
                 log_fields["bytes"] = incoming.received_bytes
