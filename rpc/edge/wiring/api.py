@@ -121,7 +121,6 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         UpdateCalls(
             access_changes=parts.access_changes,
             core=parts.core,
-            directory=parts.directory,
             expiries=parts.expiries,
             folder_targets=parts.folder_targets,
             guard=parts.guard,

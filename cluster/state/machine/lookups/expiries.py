@@ -1,4 +1,4 @@
-"""Reads the expiry times of repositories that are not deleted. Pure, see apply.py."""
+"""Reads the expiry times of repositories. Pure, see apply.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each
 
-_ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends WHERE is_living"
+_ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends"
 
 
 class ExpiryRow(NamedTuple):
@@ -23,25 +23,25 @@ class ExpiryRow(NamedTuple):
 
 
 def expiries_of(
-    connection: sqlite3.Connection, repository_ids: Sequence[str]
+    connection: sqlite3.Connection, repository_ids: Sequence[str], *, is_living: bool = True
 ) -> dict[str, ExpiryRow]:
-    """Returns the expiries of those repositories that have one."""
+    """Returns the expiries of those live repositories that have one, or of the deleted ones."""
     if not has_format(connection, WORK_FORMAT):
         return {}
     check_each(connection, "ends", repository_ids)
-    query = f"{_ROWS} AND repository_id IN (SELECT value FROM json_each(?))"  # noqa: S608
-    rows = map(ExpiryRow._make, connection.execute(query, (json.dumps(repository_ids),)))
+    query = f"{_ROWS} WHERE repository_id IN (SELECT value FROM json_each(?)) AND is_living = ?"  # noqa: S608
+    rows = map(ExpiryRow._make, connection.execute(query, (json.dumps(repository_ids), is_living)))
     return {row.repository_id: row for row in rows}
 
 
 def expiries_until(
     connection: sqlite3.Connection, until_ms: int, after: tuple[int, str], limit: int
 ) -> list[ExpiryRow]:
-    """Returns the expiries up to a time, earliest first. `after` is the last seen row's key."""
+    """Returns live repositories' expiries up to a time, in order. `after` is the last key seen."""
     if not has_format(connection, WORK_FORMAT):
         return []
     query = (
-        f"{_ROWS} AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
+        f"{_ROWS} WHERE is_living AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
         " ORDER BY end_ms, repository_id LIMIT ?"
     )
     rows = [*map(ExpiryRow._make, connection.execute(query, (*after, until_ms, limit)))]

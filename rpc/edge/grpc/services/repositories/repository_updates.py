@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.paths import has_old_paths
 from quorepo.cluster.state.machine.schema.paths import is_temporary
@@ -28,9 +26,7 @@ from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
@@ -45,12 +41,11 @@ from quorepo.storage.errors import (
     Rejected,
     RepositoryNotFound,
 )
-from quorepo.storage.names import last_argument, normalize_path, slash_warnings
+from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 _DESCRIPTION_BYTES_MAX = 4096
 _OLD_PATHS_MAX = 20_000
-_KEEP_EXPIRY_LEVEL = 17
 
 
 class UpdateCalls:
@@ -60,7 +55,6 @@ class UpdateCalls:
         self,
         access_changes: AccessChanges,
         core: Core,
-        directory: Directory,
         expiries: RepositoryExpiries,
         folder_targets: FolderTargets,
         guard: Guard,
@@ -76,7 +70,6 @@ class UpdateCalls:
     ) -> None:
         self._access_changes = access_changes
         self._core = core
-        self._directory = directory
         self._expiries = expiries
         self._folder_targets = folder_targets
         self._guard = guard
@@ -102,25 +95,6 @@ class UpdateCalls:
                 limit="former paths",
                 next_step="fork it to the new path instead",
             )
-
-    async def _check_expiry(self, view: RepositoryView, new_path: str) -> list[str]:
-        """Refuses to move an expiring repository into another folder, whose users would not expect
-        its deletion. Returns a warning instead while no caller can ask to keep the expiry."""
-        if Resource(view.path).scopes == Resource(new_path).scopes:
-            return []
-        end_ms = (await self._expiries.times_ms([view.repository_id])).get(view.repository_id)
-        if not end_ms:
-            return []
-
-        deleted = f"be deleted at {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%d %H:%M} UTC"
-        removal = "quorepo repo expire --in never"
-        if self._directory.level < _KEEP_EXPIRY_LEVEL:
-            return [f"{new_path!r} will {deleted}; see `{removal} {last_argument(new_path)}`"]
-        raise Rejected(
-            f"{view.path!r} has an expiry, and would {deleted} in its new folder too",
-            unchanged=True,
-            next_step=f"pass --keep-expiry, or first run `{removal} {last_argument(view.path)}`",
-        )
 
     async def UpdateRepository(
         self, request: repository_pb2.UpdateRepositoryRequest, context: Context
@@ -206,7 +180,9 @@ class UpdateCalls:
         if view.path == path:  # else it is a retry
             await self._check_old_paths(path, view.repository_id)
             if not request.keep_expiry:
-                expiry_warnings = await self._check_expiry(view, new_path)
+                expiry_warnings = await self._expiries.check_move(
+                    view.repository_id, path, new_path
+                )
         transfer = await self._repository_rules.check_rename(origin, view, new_path)
         integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
         if transfer and transfer.kept:
