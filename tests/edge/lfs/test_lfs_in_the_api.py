@@ -5,6 +5,7 @@ import io
 import json
 import tarfile
 import zipfile
+from unittest.mock import AsyncMock
 
 import pytest
 from support.access import add_user
@@ -17,6 +18,7 @@ from support.load.operators import ADA
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.grpc.services.repositories import repository_maintenance
+from quorepo.storage.errors import LimitExceeded
 from quorepo.types import FileAction
 
 LARGE = hashlib.shake_256(b"large").digest(700_000)  # several chunks
@@ -187,10 +189,10 @@ def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
     assert (file.path, file.oid_sha256, file.size) == (b"a.bin", oid(b"lost").hex(), 4)
     assert (report.problems, report.missing_lfs_file_count) == ((), 1)
 
-    times_s = iter([600, 1e-9])  # the deadline ends between the two checks
-    monkeypatch.setattr(repository_maintenance, "time_left_s", lambda *_: next(times_s))
-    late = client.repositories.fsck(path)
-    assert (late.objects, late.missing_lfs_file_count) == (report.objects, None)
+    too_slow = LimitExceeded("the query took too long", limit="api.fsck_timeout_s")
+    monkeypatch.setattr(repository_maintenance, "missing_files", AsyncMock(side_effect=too_slow))
+    with pytest.raises(errors.LimitExceeded):  # the report would look healthy
+        client.repositories.fsck(path)
 
 
 def test_pointers_for_another_lfs_server_are_accepted_with_a_warning(
