@@ -26,7 +26,7 @@ from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorepo/v1/callback.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xa7\x01\n\x08\x43\x61llback\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x11\n\ttimeout_s\x18\x03 \x01(\x01\x12\x11\n\tfail_open\x18\x04 \x01(\x08\x12\x15\n\rauthenticates\x18\x05 \x01(\x08\x12\x12\n\nremember_s\x18\x06 \x01(\x01\x12\x0f\n\x07renames\x18\x07 \x01(\x08\x12\r\n\x05owner\x18\x08 \x01(\t\x12\x0f\n\x07problem\x18\t \x01(\t\"`\n\x12SetCallbackRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12&\n\x08\x63\x61llback\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Callback\x12\x0e\n\x06secret\x18\x03 \x01(\t\"9\n\x15RemoveCallbackRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"K\n\x14ListCallbacksRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"Y\n\x15ListCallbacksResponse\x12\'\n\tcallbacks\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.Callback\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xa6\x02\n\x0f\x43\x61llbackService\x12T\n\x0bSetCallback\x12\x1e.quorepo.v1.SetCallbackRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12Z\n\x0eRemoveCallback\x12!.quorepo.v1.RemoveCallbackRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12\x61\n\rListCallbacks\x12 .quorepo.v1.ListCallbacksRequest\x1a!.quorepo.v1.ListCallbacksResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorepo/v1/callback.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xa7\x01\n\x08\x43\x61llback\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x11\n\ttimeout_s\x18\x03 \x01(\x01\x12\x11\n\tfail_open\x18\x04 \x01(\x08\x12\x15\n\rauthenticates\x18\x05 \x01(\x08\x12\x12\n\nremember_s\x18\x06 \x01(\x01\x12\x0f\n\x07renames\x18\x07 \x01(\x08\x12\r\n\x05owner\x18\x08 \x01(\t\x12\x0f\n\x07problem\x18\t \x01(\t\"q\n\x12SetCallbackRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12&\n\x08\x63\x61llback\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Callback\x12\x0e\n\x06secret\x18\x03 \x01(\t\x12\x0f\n\x07replace\x18\x04 \x01(\x08\"9\n\x15RemoveCallbackRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\"K\n\x14ListCallbacksRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"Y\n\x15ListCallbacksResponse\x12\'\n\tcallbacks\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.Callback\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xa6\x02\n\x0f\x43\x61llbackService\x12T\n\x0bSetCallback\x12\x1e.quorepo.v1.SetCallbackRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12Z\n\x0eRemoveCallback\x12!.quorepo.v1.RemoveCallbackRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12\x61\n\rListCallbacks\x12 .quorepo.v1.ListCallbacksRequest\x1a!.quorepo.v1.ListCallbacksResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,13 +43,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLBACK']._serialized_start=93
   _globals['_CALLBACK']._serialized_end=260
   _globals['_SETCALLBACKREQUEST']._serialized_start=262
-  _globals['_SETCALLBACKREQUEST']._serialized_end=358
-  _globals['_REMOVECALLBACKREQUEST']._serialized_start=360
-  _globals['_REMOVECALLBACKREQUEST']._serialized_end=417
-  _globals['_LISTCALLBACKSREQUEST']._serialized_start=419
-  _globals['_LISTCALLBACKSREQUEST']._serialized_end=494
-  _globals['_LISTCALLBACKSRESPONSE']._serialized_start=496
-  _globals['_LISTCALLBACKSRESPONSE']._serialized_end=585
-  _globals['_CALLBACKSERVICE']._serialized_start=588
-  _globals['_CALLBACKSERVICE']._serialized_end=882
+  _globals['_SETCALLBACKREQUEST']._serialized_end=375
+  _globals['_REMOVECALLBACKREQUEST']._serialized_start=377
+  _globals['_REMOVECALLBACKREQUEST']._serialized_end=434
+  _globals['_LISTCALLBACKSREQUEST']._serialized_start=436
+  _globals['_LISTCALLBACKSREQUEST']._serialized_end=511
+  _globals['_LISTCALLBACKSRESPONSE']._serialized_start=513
+  _globals['_LISTCALLBACKSRESPONSE']._serialized_end=602
+  _globals['_CALLBACKSERVICE']._serialized_start=605
+  _globals['_CALLBACKSERVICE']._serialized_end=899
 # @@protoc_insertion_point(module_scope)

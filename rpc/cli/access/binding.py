@@ -65,6 +65,7 @@ def _by_claim(_: click.Context, __: click.Parameter, given: Sequence[str]) -> di
     multiple=True,
     help="The token may change only these refs. May be repeated.  [default: all]",
 )
+@click.option("--replace", is_flag=True, help="Drop the binding's claims and refs that you omit.")
 @request_id_option
 @common_options
 def bind(
@@ -75,6 +76,7 @@ def bind(
     repositories: tuple[str, ...],
     operations: tuple[TokenOperation, ...],
     refs: tuple[str, ...],
+    replace: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
@@ -95,6 +97,7 @@ def bind(
             globs=globs,
             operations=operations or ("read",),
             refs=refs or None,
+            replace=replace,
             request_id=request_id,
         )
     document = {"issuer": issuer, "name": name}

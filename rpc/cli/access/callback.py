@@ -65,6 +65,9 @@ def callback() -> None:
 @click.option(
     "--renames", is_flag=True, help="Also ask it about every rename from, to or within PATH."
 )
+@click.option(
+    "--replace", is_flag=True, help="Drop the callback's stricter settings that you omit."
+)
 @request_id_option
 @common_options
 def set_(

@@ -84,7 +84,8 @@ issuer.add_command(unbind)
 @click.option(
     "--replace",
     is_flag=True,
-    help="Replace all keys and settings of this issuer. With --url, omitted settings are kept.",
+    help="Replace all keys and settings of this issuer. With --url, omitted settings are kept. "
+    "Without it, repeat or change the issuer's --audience, --max-ttl and --operation.",
 )
 @request_id_option
 @common_options

@@ -28,6 +28,7 @@ from quorepo.rpc.edge.request.rights import Limit, RefLimit, checked_name, norma
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
 
+_CHANGES_REFS = frozenset(("write", "create"))  # operations
 _BINDING_BYTES_MAX = 8192
 _ALL_BYTES_MAX = 2 * 1024 * 1024  # of all issuers' bindings, which one answer lists
 _BINDINGS_MAX = 5000  # of one issuer; each new token is compared with all
@@ -54,6 +55,16 @@ def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Bindin
 def conditions_text(binding: access_pb2.Binding) -> str:
     """Formats a binding's conditions for people."""
     return ", ".join(f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
+
+
+def dropped_restrictions(binding: access_pb2.Binding, old: access_pb2.Binding) -> str:
+    """Formats the old claims and ref patterns that a replacement omits; empty if there are none."""
+    claims = {condition.claim for condition in binding.conditions}
+    omitted = [condition for condition in old.conditions if condition.claim not in claims]
+    dropped = [conditions_text(access_pb2.Binding(conditions=omitted))] if omitted else []
+    if old.refs and not binding.refs and not _CHANGES_REFS.isdisjoint(binding.operations):
+        dropped.append(f"the refs {' '.join(old.refs)}")
+    return ", ".join(dropped)
 
 
 def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
@@ -113,7 +124,7 @@ def checked_binding(
         raise InvalidArgument("a binding needs a repository, or a path with a slash at its end")
 
     operations = checked_operations(given.operations) or ("read",)
-    if given.refs and {"write", "create"}.isdisjoint(operations):
+    if given.refs and _CHANGES_REFS.isdisjoint(operations):
         raise InvalidArgument(
             "ref patterns limit what a job changes, and this binding changes no refs",
             next_step="add the operation write, or leave the patterns out",

@@ -73,7 +73,7 @@ def test_a_callback_stops_with_its_owner_and_keeps_refusing(
             change(app, f"{team}other")
     assert forge.asked == []
     assert f"is stopped: its owner {lead.user!r}" in cli("access", "callback", "list", team).stderr
-    admin.callbacks.set(team, forge.url, secret=SECRET, timeout_s=60)
+    admin.callbacks.set(team, forge.url, secret=SECRET, timeout_s=60, renames=True)
     push("main:next")
     assert [(each.owner, each.problem) for each in admin.callbacks.list(team)] == [("admin", "")]
 

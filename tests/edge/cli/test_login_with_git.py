@@ -173,7 +173,9 @@ def test_a_gitlab_group_admits_people_and_never_jobs(sso, client, endpoint):
         return added.change.warnings
 
     def bind(glob):
-        client.access.bind(sso.name, "all", globs={"groups_direct": glob}, repositories="a/")
+        client.access.bind(
+            sso.name, "all", globs={"groups_direct": glob}, repositories="a/", replace=True
+        )
 
     del sso.documents[DISCOVERY]["device_authorization_endpoint"]
     assert "no device flow" in warnings()[0]

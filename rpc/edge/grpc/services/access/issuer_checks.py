@@ -100,13 +100,28 @@ def set_login(issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_p
         )
 
 
+def dropped_limits(
+    issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
+) -> str:
+    """Formats the old settings that a request omits, where the default would accept other tokens
+    or allow them more; empty if there are none."""
+    dropped = []
+    if not given.audience and issuer.audience != old.audience:
+        dropped.append(f"audience {old.audience!r}")
+    if not given.life_max_s and issuer.life_max_s > old.life_max_s:
+        dropped.append(f"life_max_s {old.life_max_s:g}")
+    if not given.operations and set(issuer.operations).difference(old.operations):
+        dropped.append(f"operations {' '.join(old.operations)}")
+    return ", ".join(dropped)
+
+
 def unnamed_changes(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> list[str]:
     """A warning for each setting that a replacement changes although its request left it out."""
     return [
         f"{name} was not given, and changed from {getattr(old, name)} to {getattr(issuer, name)}"
-        for name in ("audience", "life_max_s", "operations", "discovers")
+        for name in ("life_max_s", "discovers")
         if not getattr(given, name) and getattr(issuer, name) not in (getattr(old, name), False)
     ]
 

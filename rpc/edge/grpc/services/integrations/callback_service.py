@@ -62,6 +62,12 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
                 f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
                 next_step="generate one: openssl rand -hex 32",
             )
+        if not request.replace:
+            for old in callbacks_on(self._directory, (policy.scope,)):
+                await self._access_calls.require_kept(
+                    request, f"the callback of {resource.path!r}", _dropped(request.callback, old)
+                )
+
         flags = [name for name in _FLAGS if getattr(callback, name)]
         policy.summary = ", ".join([callback.url, *flags])
         owner = self._owners.record(caller(), "callback", resource)
@@ -146,3 +152,15 @@ def _checked(
         remember_s=given.remember_s or _SECONDS,
         renames=given.renames,
     )
+
+
+def _dropped(given: callback_pb2.Callback, old: Callback) -> str:
+    """Formats the old settings that a request omits, where the default would check less."""
+    dropped = ["renames"] if old.renames and not given.renames else []
+    # With fail_open, a change is accepted unchecked once the timeout has passed.
+    if old.fail_open and given.fail_open and not given.timeout_s and old.timeout_s > _SECONDS:
+        dropped.append(f"timeout_s {old.timeout_s:g}")
+    authenticates = old.authenticates and given.authenticates
+    if authenticates and not given.remember_s and old.remember_s < _SECONDS:
+        dropped.append(f"remember_s {old.remember_s:g}")
+    return ", ".join(dropped)
