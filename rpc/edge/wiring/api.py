@@ -91,6 +91,7 @@ def _ref_service(parts: ReadPath) -> RefService:
         fork_walks=parts.fork_walks,
         guard=parts.guard,
         history=parts.history,
+        lfs_checker=parts.lfs_checker,
         reads=parts.reads,
         ref_log=ref_log,
         ref_restores=parts.ref_restores,

@@ -28,7 +28,8 @@ from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.reservations import Reservation
-from quorepo.rpc.edge.writes.verification import Verified
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.history.lfs_jobs import (
     FindChanges,
     FindDiscarded,
@@ -149,6 +150,23 @@ class LfsChecker:
             checks.append(("lfs_missing", check_files))
 
         return await self._first_refusals(checks, changes)
+
+    async def check_head(self, ctx: RequestContext, view: RepositoryView, commit: bytes) -> None:
+        """Refuses to detach a fork's HEAD at a commit that points to a withheld LFS file.
+
+        A change of HEAD does not pass the gate, but makes a commit reachable as a ref update does.
+        Raises RefsRefused, and what workers raise.
+        """
+        if not self._withholds(ctx, view):
+            return
+        if not await self.concerns(Reservation(view.path, view.repository_id, view.group)):
+            return
+
+        verified = Verified(Target(view.path, view, view.object_format))
+        withheld = functools.partial(self._missing, ctx, verified, [], _ABSENT_IN_CALL, True)
+        checks = [("lfs_missing", functools.partial(self._reasons, view, withheld))]
+        if refused := await self._first_refusals(checks, [RefChange(b"HEAD", commit, None)]):
+            raise RefsRefused(refused)
 
     def _lock_checks(
         self,

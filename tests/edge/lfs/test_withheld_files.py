@@ -4,8 +4,14 @@ import pytest
 from support.access import add_user, grant
 from support.lfs_http import Lfs, named
 from support.lfs_pointers import pointer
+from support.repositories.packing import git_bytes
+
+import quorepo
+from quorepo import errors
+from quorepo.types import FileAction, RefUpdate, Signature
 
 KEPT, SECRET, ODD, UNNAMED = FILES = b"kept", b"secret", b"oddly named", b"never named"
+ANN = Signature("Ann", "ann@example.org")
 
 
 @pytest.fixture
@@ -61,3 +67,59 @@ def test_a_push_points_to_such_a_file_only_after_uploading_it(api, fork, work, o
     fork.upload(SECRET)
     work.git("push", *options, url, "main")
     assert readable(fork) == {KEPT, UNNAMED, SECRET}
+
+
+@pytest.fixture
+def writer(endpoint, fork):
+    token = fork.headers["Authorization"].removeprefix("Bearer ")
+    with quorepo.Client(endpoint, token=token) as client:
+        yield client
+
+
+@pytest.fixture
+def sent(writer, fork, work):
+    """A commit that points to SECRET. It was pushed to the fork, but no ref reaches it."""
+    main = work.git("rev-parse", "main").stdout.strip()
+    commit = work.commit("guessed", {"guess": pointer(SECRET)})
+    pack = git_bytes("pack-objects", "--revs", "--stdout", cwd=work.path, stdin=b"main\n^main~1\n")
+    line = f"{'0' * 40} {main} refs/tags/other\0report-status".encode()
+    request = b"%04x%b0000%b" % (len(line) + 4, line, pack)
+    assert b"ok refs/tags/other" in b"".join(writer.transfers.receive_pack(fork.path, request))
+    return commit
+
+
+def test_head_is_detached_at_a_pointer_to_such_a_file_only_after_its_upload(writer, fork, sent):
+    with pytest.raises(errors.ApiError, match="LFS files are missing here: 'guess'"):
+        writer.refs.set_head(fork.path, oid=sent)
+    assert readable(fork) == {KEPT, UNNAMED}
+
+    fork.upload(SECRET)
+    writer.refs.set_head(fork.path, oid=sent)
+
+
+def test_no_call_makes_a_ref_reach_a_pointer_to_such_a_file(api, writer, fork, work, sent):
+    path, other, operations = fork.path, f"{fork.path}-other", writer.operations
+    work.git("push", "-o", "allow-missing-lfs", api.under_test.url(other), "main")
+    grant(api, "@anyone", "read", other)
+    foreign = {"source_repository": other, "allow_missing_lfs": True}
+    files = [FileAction("write", "guess", pointer(SECRET))]
+
+    for name in ("main", "main:", "main:guess"):
+        update = RefUpdate("refs/tags/new", work.git("rev-parse", name).stdout.strip(), None)
+        with pytest.raises(errors.ApiError, match="LFS files are missing"):
+            writer.refs.update(path, [update])
+    for call in (
+        lambda: operations.fetch_ref(path, "refs/heads/new", "main", **foreign),
+        lambda: operations.merge(path, "main", "main", author=ANN, **foreign),
+        lambda: operations.commit_files(path, "main", files, message="m", author=ANN),
+    ):
+        with pytest.raises(errors.ApiError, match="LFS files are missing"):
+            call()
+    for call in (
+        lambda: operations.create_branch(path, "new", sent),
+        lambda: operations.create_tag(path, "new", sent),
+        lambda: operations.merge(path, "main", sent, author=ANN),
+    ):
+        with pytest.raises(errors.NotFound):
+            call()
+    assert readable(fork) == {KEPT, UNNAMED}
