@@ -22,7 +22,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.git.tables.fork_reach import ReachabilityWalk, RefValues
+from quorepo.storage.git.tables.fork_reach import Epoch, ReachabilityWalk, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
 
@@ -65,7 +65,7 @@ class Forks:
     def __init__(self, memory: MemoryCaches, readers: Mapping[int, StateReader]) -> None:
         self._ids_max = memory.limit(_IDS_CACHED_MAX)
         self._readers = readers
-        self._forks: LRUCache[tuple[str, tuple[int, ...]], _Fork] = LRUCache(_FORKS_CACHED_MAX)
+        self._forks: LRUCache[tuple[str, Epoch], _Fork] = LRUCache(_FORKS_CACHED_MAX)
         self._lock = threading.Lock()
 
     def values(self, view: RepositoryView) -> RefValues | None:
@@ -145,8 +145,8 @@ class Forks:
             fork.lock.release()
 
 
-def _epoch(view: RepositoryView) -> tuple[int, ...]:
-    return view.row.incarnation, view.row.prune_epoch, view.since_ms, len(view.uncounted_refs)
+def _epoch(view: RepositoryView) -> Epoch:
+    return view.row.incarnation, view.row.prune_epoch, view.since_ms, view.uncounted_refs
 
 
 def _verdict(

@@ -26,11 +26,15 @@ from quorepo.storage.workers.jobs import JobContext
 _WALKS_CACHED_MAX = 64
 _OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each
 
+# The incarnation, the prune epoch, the time since which ref values count, and the prefixes of the
+# refs that do not count.
+type Epoch = tuple[int, int, int, tuple[bytes, ...]]
+
 
 class RefValues(Struct):
     """The object ids that a fork's refs have or had. Within one `epoch` the list only grows."""
 
-    epoch: tuple[int, ...]
+    epoch: Epoch
     oids: list[bytes]
 
 
