@@ -1,12 +1,21 @@
 """Who still gets what a force push took back, by git and by the API, and for how long."""
 
+import subprocess
+
 import pytest
 from support.access import add_user, grant, mint, rename, revoke, unique
+from support.edge import TOKEN
 from support.git import git
+from support.grpc_api import serving_api
+from support.lfs_http import Lfs, named
+from support.lfs_pointers import pointer
+from support.pages import Browser
+from support.ssh import make_key, needs_openssh, ssh_command, with_key
 
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads import fork_walks, forks
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.v1 import lfs_pb2
 
 MINUTE_MS = 60_000
@@ -70,6 +79,17 @@ class Repository:
                     outcomes.add(False)
         [outcome] = outcomes
         return outcome
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    """An edge that also serves SSH."""
+    folder = tmp_path_factory.mktemp("node")
+    make_key(folder / "host")
+    (folder / "tokens.toml").touch(mode=0o600)
+    (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
+    with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
+        yield api
 
 
 @pytest.fixture
@@ -196,3 +216,59 @@ def test_a_cached_answer_does_not_outlive_a_change_of_the_hidden_refs(api, app, 
         hidden = (prefix,)
         monkeypatch.setattr(api.under_test.edge.visible_refs, "hidden_from", lambda _, h=hidden: h)
         assert app.api_gives_secret(reader) == is_given
+
+
+@pytest.fixture(params=["new reader", "writer of a fork"])
+def outsider(request, api, client, app):
+    """A user of `app.path` who may not read the last two commits, nor the second's LFS file."""
+    lfs = Lfs(api.under_test.address, app.path)
+    lfs.upload(b"kept")
+    lfs.upload(b"secret")
+    app.work.commit("large", {"secret.bin": pointer(b"secret")})
+    app.work.git("push", "-q", api.under_test.url(app.path), "main")
+    app.work.git("push", "-qf", api.under_test.url(app.path), "main~2:main")
+    if request.param == "new reader":
+        return add_user(api, "read", app.path)
+    app.path = client.repositories.fork(app.path, f"{app.path}-fork").path
+    return add_user(api, "write", app.path)
+
+
+def test_pages_raw_files_and_archives_withhold_old_commits(api, app, outsider):
+    browser = Browser(api.under_test.address).sign_in(outsider.token)
+    for page in (
+        "commit/{}", "commit/{}.patch", "commits/{}", "compare/main...{}", "tree/{}", "lfs/{}",
+        "blob/{}/README", "blame/{}/README", "search?q=e&rev={}", "raw/{}/README",
+        "archive/{}.zip", "archive/{}.tar.gz",
+    ):  # fmt: skip
+        oids = (app.first, app.secret, app.secret[:10], app.tree, app.blob)
+        statuses = [browser.get(f"/{app.path}.git/{page.format(oid)}").status for oid in oids]
+        assert statuses == [200, 404, 404, 404, 404], page
+
+
+@needs_openssh
+def test_ssh_withholds_old_commits_and_their_files(api, client, app, outsider, tmp_path):
+    key, address = tmp_path / "key", api.under_test.edge.config.listen.ssh
+    client.users.add_key(outsider.user, make_key(key))
+    url = f"ssh://git@{address}/{app.path}"
+
+    def succeeds(*arguments):
+        git("init", "-q", str(folder := tmp_path / unique("clone")))
+        return git(*arguments, cwd=folder, environment=with_key(key), check=False).returncode == 0
+
+    for version in "02":
+        fetch = ("-c", f"protocol.version={version}", "fetch", "--filter=blob:none", url)
+        oids = (app.first, app.secret, app.tree, app.blob)
+        assert [succeeds(*fetch, oid) for oid in oids] == [True, False, False, False]
+
+    archive = ("archive", "--output=files.tar", f"--remote={url}")
+    names = ("main", app.secret, f"{app.secret}:", app.tree)
+    assert [succeeds(*archive, name) for name in names] == [True, False, False, False]
+
+    host, port = address.split(":")
+    transfer = f"git-lfs-transfer {app.path} download"
+    command = [*ssh_command(key), "-p", port, f"git@{host}", transfer]
+    for content in (b"kept", b"secret"):
+        lines = ("version 1", f"get-object {named(content)['oid']}", "quit")
+        sent = b"".join(encode(f"{line}\n".encode()) + FLUSH for line in lines)
+        answer = subprocess.run(command, input=sent, capture_output=True, check=True).stdout
+        assert (content in answer) == (content == b"kept")
