@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+import time
+
 from cachetools import LRUCache
+from msgspec import Struct
 
 from quorepo.storage.caches import trim
 from quorepo.storage.lfs_pointer import Pointer
@@ -14,33 +18,66 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _PACKS_CACHED_MAX = 4096
 _POINTERS_CACHED_MAX = 100_000
 
-_by_pack: LRUCache[bytes, dict[bytes, Pointer]] = LRUCache(_PACKS_CACHED_MAX)
+
+@dataclasses.dataclass(slots=True)
+class _Search:
+    """The search of one pack, which the worker's next job resumes."""
+
+    entries_read: int = 0
+    found: dict[bytes, Pointer] = dataclasses.field(default_factory=dict)
 
 
-class FindOddPointers(Job[dict[bytes, bytes]]):
-    """The job that maps blob ids to LFS ids, for the stored pointers to `files` that differ from
-    the form that git-lfs writes. A worker reads a pack's small blobs once."""
+_by_pack: LRUCache[bytes, _Search] = LRUCache(_PACKS_CACHED_MAX)
+
+
+class OddPointers(Struct):
+    """The result of `FindOddPointers` for the packs that it has searched to their end."""
+
+    pointers: dict[bytes, bytes]  # LFS ids by blob ids
+    searched: set[bytes]  # digests
+    is_complete: bool = False
+
+
+class FindOddPointers(Job[OddPointers]):
+    """The job that finds the stored pointers to `files` that differ from the form that git-lfs
+    writes. A worker reads a pack's small blobs once. The job pauses after `search_s`."""
 
     name = "pointers"
     files: list[bytes]
+    search_s: float
+    skipped: frozenset[bytes] = frozenset()  # digests of the packs that earlier jobs have searched
 
-    def run(self, context: JobContext) -> dict[bytes, bytes]:
+    def run(self, context: JobContext) -> OddPointers:
         packs, files = context.repository.open(), set(self.files)
-        return {
-            blob: pointer.oid
-            for pack in packs.packs
-            for blob, pointer in _odd_pointers(packs, pack).items()
-            if pointer.oid in files
-        }
+        ends_at = time.monotonic() + self.search_s
+        result = OddPointers({}, set())
+        for pack in packs.packs:
+            if pack.digest in self.skipped:
+                continue
+            found = _odd_pointers(packs, pack, ends_at)
+            if found is None:
+                return result
+            result.pointers |= {blob: one.oid for blob, one in found.items() if one.oid in files}
+            result.searched.add(pack.digest)
+
+        result.is_complete = True
+        return result
 
 
-def _odd_pointers(packs: PackSet, pack: PackFile) -> dict[bytes, Pointer]:
-    if (found := _by_pack.get(pack.digest)) is None:
-        found = {}
-        for offset, _, oid in pack.iter_entries():
-            pointer = pointer_at(packs, pack, offset)
-            if pointer is not None and packs.get_at(pack, offset)[1] != pointer.blob():
-                found[oid] = pointer
-        trim(_by_pack, _POINTERS_CACHED_MAX, len)
-        _by_pack[pack.digest] = found
-    return found
+def _odd_pointers(packs: PackSet, pack: PackFile, ends_at: float) -> dict[bytes, Pointer] | None:
+    """Returns a pack's odd pointers by blob id; None if the time ends first."""
+    if (search := _by_pack.get(pack.digest)) is None:
+        trim(_by_pack, _POINTERS_CACHED_MAX, lambda one: len(one.found))
+        search = _by_pack[pack.digest] = _Search()
+
+    offsets = pack.entry_table().offsets
+    while search.entries_read < len(offsets):
+        offset = offsets[search.entries_read]
+        if (pointer := pointer_at(packs, pack, offset)) is not None:
+            content = packs.get_at(pack, offset)[1]
+            if content != pointer.blob():
+                search.found[packs.object_format.object_id(b"blob", content)] = pointer
+        search.entries_read += 1
+        if time.monotonic() > ends_at and search.entries_read < len(offsets):
+            return None
+    return search.found

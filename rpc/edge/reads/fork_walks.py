@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.cluster.state.machine.lookups.lfs import LfsRow
@@ -14,8 +15,9 @@ from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.git.builder.reached_job import FindReached
+from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance.odd_pointers import FindOddPointers
@@ -54,6 +56,29 @@ class ForkWalks:
                 oids = list(need.oids)
             await self._ask_worker(view.foreign.own if view.foreign else view, oids)
 
+    async def with_ref_values[T](
+        self, view: RepositoryView, run: Callable[[RefValues], Awaitable[T]]
+    ) -> T:
+        """Awaits `run`, whose job checks objects against a fork's ref values with `Reached`. If
+        the job gives up a long walk, short jobs do that walk and `run` is called again.
+
+        Raises what `with_long_walks` and `run` raise.
+        """
+        forks = self._reads.forks
+        values = await self._reads.states.in_thread(lambda: forks.values(view))
+        assert values is not None
+        values.walk_s = _WALK_S
+
+        while True:
+            try:
+                return await run(values)
+            except Unavailable as error:
+                if "undecided_oid" not in error.metadata:
+                    raise
+                oid = bytes.fromhex(error.metadata["undecided_oid"])
+            reached = functools.partial(forks.reached, view, [oid])
+            values.verdicts[oid] = oid in await self.with_long_walks(view, reached)
+
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
         """Has workers decide the objects in short jobs, and keeps their answers."""
         reads = self._reads
@@ -64,12 +89,7 @@ class ForkWalks:
         ends_at = time.monotonic() + self._limits.worker_timeout_s
         job, verdicts = FindReached(values, oids, _WALK_S), dict[bytes, bool]()
         while job.oids:
-            if time.monotonic() > ends_at:
-                raise LimitExceeded(
-                    "checking the object ids took longer than limits.worker_timeout_s",
-                    limit="limits.worker_timeout_s",
-                    next_step="try again, which resumes the check, or name a commit and a path",
-                )
+            _check_time(ends_at)
             decided = await self._run_to_end(job, repository, view.path)
             verdicts.update(decided)
             job = FindReached(values, [oid for oid in oids if oid not in verdicts], _WALK_S, True)
@@ -105,11 +125,23 @@ class ForkWalks:
         pointers = {_pointer_id(view, row): oid for oid, row in files.items()}
         named, reached = await self._named_and_reached(view, pointers)
         if rest := [oid for oid in files if oid not in reached]:
-            repository = await self._reads.states.in_thread(view.describe)
-            pointers = await self._run_to_end(FindOddPointers(rest), repository, view.path)
+            pointers = await self._odd_pointers(view, rest)
             named |= set(pointers.values())
             reached |= (await self._named_and_reached(view, pointers))[1]
         return named - reached
+
+    async def _odd_pointers(self, view: RepositoryView, files: list[bytes]) -> dict[bytes, bytes]:
+        """Has workers search all packs in short jobs. Returns LFS ids by the pointers' blob ids."""
+        repository = await self._reads.states.in_thread(view.describe)
+        ends_at = time.monotonic() + self._limits.worker_timeout_s
+        job, pointers = FindOddPointers(files, _WALK_S), dict[bytes, bytes]()
+        while True:
+            found = await self._run_to_end(job, repository, view.path)
+            pointers |= found.pointers
+            if found.is_complete:
+                return pointers
+            _check_time(ends_at)
+            job = FindOddPointers(files, _WALK_S, job.skipped | found.searched)
 
     async def _named_and_reached(
         self, view: RepositoryView, pointers: Mapping[bytes, bytes]
@@ -168,6 +200,15 @@ class ForkWalks:
             return {oid for oid in found if all(pack.find(oid) is None for pack in packs)}
 
         return await self._reads.states.in_thread(unsent)
+
+
+def _check_time(ends_at: float) -> None:
+    if time.monotonic() > ends_at:
+        raise LimitExceeded(
+            "checking the object ids took longer than limits.worker_timeout_s",
+            limit="limits.worker_timeout_s",
+            next_step="try again, which resumes the check, or name a commit and a path",
+        )
 
 
 def _pointer_id(view: RepositoryView, file: LfsRow) -> bytes:

@@ -73,6 +73,7 @@ def _operation_service(parts: MaintenanceParts) -> OperationService:
     operations = Operations(
         commit_keys=parts.commit_keys,
         directory=parts.directory,
+        fork_walks=parts.fork_walks,
         fsck=parts.fsck,
         push_slots=parts.push_slots,
         queries=parts.queries,

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -42,6 +43,7 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import MissingLfsOption, Target, Verified, pack_addition
 from quorepo.storage.errors import LimitExceeded, Unavailable
+from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.history.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.carried_edits import FileRule
@@ -173,6 +175,7 @@ class Operations:
         self,
         commit_keys: CommitKeys,
         directory: Directory,
+        fork_walks: ForkWalks,
         fsck: FsckRules,
         push_slots: PushSlots,
         queries: QueryWorkers,
@@ -188,6 +191,7 @@ class Operations:
     ) -> None:
         self._commit_keys = commit_keys
         self._directory = directory
+        self._fork_walks = fork_walks
         self._fsck = fsck
         self._push_slots = push_slots
         self._queries = queries
@@ -393,11 +397,15 @@ class Operations:
                 job.file_rules = self._file_rules(view)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))
-                if (foreign := view.foreign) and view.row.forked_from:
-                    reads = self._reads
-                    job.fork = await reads.states.in_thread(lambda: reads.forks.values(foreign.own))
-                timeout_s = self._limits.worker_timeout_s
-                return await self._workers.run(job, view.describe(), timeout_s)
+
+                async def run(fork: RefValues | None) -> Made | Conflicts:
+                    job.fork = fork
+                    timeout_s = self._limits.worker_timeout_s
+                    return await self._workers.run(job, view.describe(), timeout_s)
+
+                if view.foreign and view.row.forked_from:
+                    return await self._fork_walks.with_ref_values(view.foreign.own, run)
+                return await run(None)
 
     def _make_at_once(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag

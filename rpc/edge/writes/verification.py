@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
+from msgspec.structs import replace
+
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.restrictions import Transfer
@@ -27,7 +29,7 @@ from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import CorruptPack, QuorepoError, Unavailable
-from quorepo.storage.git.tables.fork_reach import Without
+from quorepo.storage.git.tables.fork_reach import RefValues, Without
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
@@ -147,6 +149,32 @@ class Verifier:
     async def ingest(
         self, job: Ingest, target: Target, on_progress: Callable[[str], None]
     ) -> Ingested:
+        """Runs the job. In a fork, the pack may not use objects that its refs never reached."""
+        view = target.view
+        if view is None or not view.row.forked_from:
+            return await self._ingest(job, target, on_progress)
+
+        names = [*(name for name, _ in job.tips[:_NEAR_REFS_MAX]), view.head]
+        near = [view.refs[name] for name in names if name in view.refs]
+
+        async def attempt(fork: RefValues) -> Ingested:
+            upload = view.layout.new_upload()  # a job removes its upload, even if it must run again
+            try:
+                if not job.held:
+                    await asyncio.to_thread(share, job.upload, upload, view.layout.copies)
+                checked = replace(job, upload=upload, fork=fork, near=near)
+                return await self._ingest(checked, target, on_progress)
+            finally:
+                upload.unlink(missing_ok=True)
+
+        try:
+            return await self.fork_walks.with_ref_values(view, attempt)
+        finally:
+            job.upload.unlink(missing_ok=True)
+
+    async def _ingest(
+        self, job: Ingest, target: Target, on_progress: Callable[[str], None]
+    ) -> Ingested:
         """Runs the job. Small uploads into one repository that wait together share a worker."""
 
         async def alone() -> Ingested:
@@ -221,16 +249,11 @@ class Verification:
         configured = self._verifier.fsck.policy(terms.path).overrides
         fsck = {**self._lenient, **configured, **terms.allowed}
 
-        reads, view, fork = self._verifier.reads, target.view, None
+        reads, view = self._verifier.reads, target.view
         if view is not None and reads.loads.is_on:
             await reads.loads.need(view.describe(), self._on_progress)
-        if view is not None and view.row.forked_from:
-            fork = await reads.states.in_thread(lambda: reads.forks.values(view))
 
-        job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork, held=held)
-        if view is not None and fork is not None:
-            names = [*(name for name, _ in self._tips[:_NEAR_REFS_MAX]), view.head]
-            job.near = [view.refs[name] for name in names if name in view.refs]
+        job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, held=held)
         try:
             done = await self._verifier.ingest(job, target, self._on_progress)
         except CorruptPack as error:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
+from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.builder.reachability import VisibleObjects
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
@@ -24,6 +25,11 @@ class Reached:
     A push mostly names what is in the trees that it changes, so those of the commits `near` are
     read first. These commits must be among `values`. The packs' tables come next, and then the walk
     through all trees, which the worker's jobs share.
+
+    A job that times out or is cancelled kills its worker, and the walk with it. So a call raises
+    Unavailable with the metadata `undecided_oid` once the walk has taken `values.walk_s`. The edge
+    then decides that object with `FindReached`, and repeats the job. To keep repetition cheap, the
+    walk gets that much time for each second of the job's other work.
     """
 
     def __init__(
@@ -38,9 +44,24 @@ class Reached:
         self._unread: dict[bytes, None] = {}  # the trees among `_near` that were not asked for
         self._last_tree: bytes | None = None  # the unread tree that was last asked for
         self._reads_left = _NEAR_TREES_MAX
+        self._started_at = time.monotonic()
+        self._walked_s = 0.0
 
     def __call__(self, oid: bytes) -> bool:
-        return self.is_confirmed(oid) or self.walk.has(self.reader, oid)
+        if oid in self._values.verdicts:
+            return self._values.verdicts[oid]
+        if self.is_confirmed(oid):
+            return True
+
+        began_at = time.monotonic()
+        other_work_s = began_at - self._started_at - self._walked_s
+        left_s = self._values.walk_s * max(1, other_work_s) - self._walked_s
+        try:
+            return self.walk.has(self.reader, oid, _time_limit(left_s))
+        except _TimeIsUp:
+            raise Unavailable("an object needs a long walk", undecided_oid=oid.hex()) from None
+        finally:
+            self._walked_s += time.monotonic() - began_at
 
     def is_confirmed(self, oid: bytes) -> bool:
         """Whether the object is known to be reached without more of the walk."""
@@ -98,6 +119,19 @@ class _TimeIsUp(Exception):
     """Raised to interrupt the walk, which the worker's next job resumes."""
 
 
+def _time_limit(walk_s: float) -> Callable[[], None]:
+    """Returns a walk's `spend`, which raises _TimeIsUp after `walk_s`, but allows one step."""
+    ends_at, steps = time.monotonic() + walk_s, 0
+
+    def spend() -> None:
+        nonlocal steps
+        if steps and time.monotonic() > ends_at:
+            raise _TimeIsUp
+        steps += 1
+
+    return spend
+
+
 class FindReached(Job[dict[bytes, bool]]):
     """The job that finds whether the ref `values` reach each of the stored objects `oids`.
 
@@ -116,14 +150,7 @@ class FindReached(Job[dict[bytes, bool]]):
         is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed
         verdicts = dict.fromkeys(filter(is_known, self.oids), True)
 
-        ends_at, steps = time.monotonic() + self.walk_s, 0
-
-        def spend() -> None:
-            nonlocal steps
-            if steps and time.monotonic() > ends_at:
-                raise _TimeIsUp
-            steps += 1
-
+        spend = _time_limit(self.walk_s)
         with contextlib.suppress(_TimeIsUp):
             for oid in self.oids:
                 verdicts[oid] = reached.walk.has(reached.reader, oid, spend)

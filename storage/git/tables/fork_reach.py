@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from cachetools import LRUCache
-from msgspec import Struct
+from msgspec import Struct, field
 
 from quorepo.storage.caches import trim
 from quorepo.storage.errors import CorruptPack, NotFound
@@ -36,6 +36,8 @@ class RefValues(Struct):
 
     epoch: Epoch
     oids: list[bytes]
+    walk_s: float = 0.0  # after which `Reached` gives up its walk
+    verdicts: dict[bytes, bool] = field(default_factory=dict)  # of the objects where it gave up
 
 
 class ReachabilityWalk:

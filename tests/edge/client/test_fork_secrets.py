@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import itertools
+import random
 import time
 import types
 import uuid
@@ -16,9 +17,9 @@ from support.grpc_api import serving_api
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.reads import forks
+from quorepo.rpc.edge.reads import fork_walks, forks
 from quorepo.storage.git.objects.pack_entries import encode_header
-from quorepo.storage.packs.packfile import COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
+from quorepo.storage.packs.packfile import BLOB, COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
 from quorepo.types import FileAction, RefUpdate, Signature
 from quorepo.v1 import commit_pb2
 
@@ -70,6 +71,7 @@ def fork(request, api, client, source, monkeypatch):
         return client.repositories.fork(f"{SOURCE}-whole", path, only=["main", "v1"]).path
     if request.param == "worker":
         monkeypatch.setattr(forks, "_STEPS_MAX", 0)
+        monkeypatch.setattr(fork_walks, "_WALK_S", 0)
     return client.repositories.fork(SOURCE, path).path
 
 
@@ -259,6 +261,38 @@ def test_a_push_cannot_name_an_unreached_tree_or_file(client, source, fork):
         assert "ng refs/tags/taken" in hidden
     old_file = source.oid(f"{source.old}:README")
     assert "ok refs/tags/taken" in push(client, fork, *entry(b"100644")(old_file))
+
+
+@pytest.fixture
+def short_jobs(api, client, source, path, monkeypatch):
+    """Forks the source to `path`, and returns a function that counts the jobs of later walks."""
+    client.repositories.fork(SOURCE, path)
+    monkeypatch.setattr(fork_walks, "_WALK_S", 0)
+    walks = api.under_test.edge.metrics.queries.labels("reached", "worker")._value
+    before = walks.get()
+    return lambda: walks.get() - before
+
+
+@pytest.mark.parametrize("size", [0, 2_000_000], ids=["in memory", "in a file"])
+def test_a_push_leaves_a_long_walk_to_short_jobs(api, client, source, path, short_jobs, size):
+    padding = encode_header(BLOB, size) + zlib.compress(random.randbytes(size))
+
+    def push_entry(name):
+        oid, pack = whole(TREE, b"100644 a\0" + bytes.fromhex(source.oid(name)))
+        return push(client, path, oid, pack_of(pack[12:-20], padding))
+
+    assert "ng refs/tags/taken" in push_entry("gone:key")
+    assert short_jobs() > 1
+
+    client.repositories.fork(SOURCE, path := f"{path}-other")
+    assert "ok refs/tags/taken" in push_entry(f"{source.old}:README")
+    assert api.under_test.uploads() == []
+
+
+def test_an_operation_leaves_a_long_walk_to_short_jobs(client, source, path, short_jobs):
+    client.operations.fetch_ref(path, "refs/heads/new", "gone", source_repository=f"{SOURCE}-whole")
+    assert short_jobs() > 1
+    assert client.blobs.file(path, "key", "new").data == b"SECRET\n"
 
 
 def test_a_pusher_who_has_the_commit_may_push_it(api, client, source, fork):

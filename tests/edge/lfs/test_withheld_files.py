@@ -8,6 +8,7 @@ from support.repositories.packing import git_bytes
 
 import quorepo
 from quorepo import errors
+from quorepo.rpc.edge.reads import fork_walks
 from quorepo.types import FileAction, RefUpdate, Signature
 
 KEPT, SECRET, ODD, UNNAMED = FILES = b"kept", b"secret", b"oddly named", b"never named"
@@ -123,3 +124,19 @@ def test_no_call_makes_a_ref_reach_a_pointer_to_such_a_file(api, writer, fork, w
         with pytest.raises(errors.NotFound):
             call()
     assert readable(fork) == {KEPT, UNNAMED}
+
+
+def test_the_search_for_other_spellings_takes_many_short_jobs(api, client, path, work, monkeypatch):
+    Lfs(api.under_test.address, path).upload(ODD)
+    work.commit("unique", {"README": path})  # no worker has searched this pack
+    work.git("branch", "kept")
+    work.commit("gone", {"odd.bin": pointer(ODD) + b"\n"})
+    work.git("push", "-q", api.under_test.url(path), "kept:main", "main:gone")
+    client.operations.delete_branch(path, "gone")
+    reader = Lfs(api.under_test.address, path, add_user(api, "read", path).token)
+
+    monkeypatch.setattr(fork_walks, "_WALK_S", 0)
+    searches = api.under_test.edge.metrics.queries.labels("pointers", "worker")._value
+    before = searches.get()
+    assert reader.codes("download", ODD) == [404]
+    assert searches.get() > before + 1
