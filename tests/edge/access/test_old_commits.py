@@ -211,11 +211,14 @@ def test_a_refusal_takes_many_short_jobs_and_a_path_takes_none(api, app, monkeyp
 def test_a_cached_answer_does_not_outlive_a_change_of_the_hidden_refs(api, app, monkeypatch):
     app.work.git("push", "-q", api.under_test.url(app.path), "main:refs/internal/fix")
     app.take_back()
-    reader = add_user(api, "read", app.path).token
-    for prefix, is_given in ((b"refs/other", True), (b"refs/internal", False)):
-        hidden = (prefix,)
-        monkeypatch.setattr(api.under_test.edge.visible_refs, "hidden_from", lambda _, h=hidden: h)
-        assert app.api_gives_secret(reader) == is_given
+    settings = vars(api.under_test.edge.config.git)  # as when a member joins
+    with quorepo.Client(app.endpoint, token=add_user(api, "read", app.path).token) as reader:
+        monkeypatch.setitem(settings, "hidden_refs", ("refs/other",))
+        assert reader.blobs.get(app.path, app.blob).data == app.path.encode()
+
+        monkeypatch.setitem(settings, "hidden_refs", ("refs/internal",))
+        with pytest.raises(errors.NotFound):
+            reader.blobs.get(app.path, app.blob)
 
 
 @pytest.fixture(params=["new reader", "writer of a fork"])
