@@ -205,14 +205,14 @@ class Operate(Job[Made | Conflicts]):
             raise Rejected(
                 f"the tag {shown(self.ref)} exists with another value, {self.keeps.hex()}",
                 unchanged=True,
-                next_step=f"use another name; {option} would move a tag that clones may have",
+                next_step=f"use another name, or pass {option} to move a tag that clones may have",
             )
         if not _reaches(objects, new, self.keeps):
             raise Rejected(
                 f"this is no fast-forward: the branch is at {self.keeps.hex()}, which the "
                 "result does not contain",
                 unchanged=True,
-                next_step=f"merge into the branch; {option} would drop commits of the branch",
+                next_step=f"merge into the branch, or pass {option} to drop its commits",
             )
 
     def _usable(self, own: JobContext) -> PackSet:

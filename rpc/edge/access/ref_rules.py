@@ -192,7 +192,8 @@ def who_can_edit(rule: RefRule) -> str:
     if rule.needs_acceptance:
         return (
             ": the call takes commits from another repository or an unprotected ref; review their "
-            "changes of protected files, and then repeat it with --accept-protected-files"
+            "changes of protected files, and then repeat it with --accept-protected-files "
+            "(accept_protected_files in the API)"
         )
     if not rule.shown_editors:
         return ": only the rule's file editors can change it; an admin adds one with --file-editor"

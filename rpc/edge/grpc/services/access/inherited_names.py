@@ -48,7 +48,8 @@ async def refuse_namesake(
         raise Rejected(
             f"{name!r} may be the name of a removed user, and would inherit {'; '.join(found)}",
             unchanged=True,
-            next_step="choose another name, or pass --inherit to hand these rights over",
+            next_step="choose another name, or hand these rights over with --inherit (inherit in "
+            "the API)",
         )
 
 
