@@ -53,6 +53,6 @@ def add_issuer(node, name="forge", **settings):
         claims = {"iss": issuer.url or name, "sub": "ada", "aud": issuer.audience}
         claims |= {"iat": now_s - 1, "exp": now_s + 600, "repositories": ["/"], **given}
         present = {claim: value for claim, value in claims.items() if value is not None}
-        return jwt.encode(present, key, "EdDSA")
+        return jwt.encode(present, jwt.Key.load(key, "EdDSA"))
 
     return sign

@@ -44,4 +44,4 @@ class Platform:
 
     def token(self, **given):
         payload = json.dumps(self.claims(**given)).encode()
-        return jwt.api_jws.encode(payload, self.key, self.algorithm)
+        return jwt.api_jws.encode(payload, jwt.Key.load(self.key, self.algorithm))

@@ -61,7 +61,9 @@ class Provider:
     def token(self, shape=GITHUB, life_s=300, **claims):
         now = int(time.time())
         standard = {"iss": self.url, "aud": AUDIENCE, "iat": now - 1, "exp": now + life_s}
-        return jwt.encode(standard | shape | claims, self.key, "RS256", {"kid": self.kid})
+        return jwt.encode(
+            standard | shape | claims, jwt.Key.load(self.key, "RS256"), headers={"kid": self.kid}
+        )
 
 
 @contextlib.contextmanager

@@ -72,7 +72,8 @@ def installation_token(mirror: Mirror, client_id: str, installation_id: int, key
     )
     now = int(time.time())
     # GitHub allows ten minutes. The margins are for a clock that is off.
-    proof = jwt.encode({"iss": client_id, "iat": now - 60, "exp": now + 300}, key, "RS256")
+    claims = {"iss": client_id, "iat": now - 60, "exp": now + 300}
+    proof = jwt.encode(claims, jwt.Key.load(key, "RS256"))
     request.add_unredirected_header("Authorization", f"Bearer {proof}")
     try:
         with urllib.request.urlopen(request, timeout=30) as response:

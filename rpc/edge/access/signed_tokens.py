@@ -232,7 +232,9 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
     for pem in issuer.public_keys:
         # The key decides the algorithm, never the token.
         key, algorithms = public_key(pem)
-        if (claims := _verified(token, key, algorithms, kind)) is not None:
+        if named not in algorithms:
+            continue
+        if (claims := _verified(token, jwt.Key.load(key, named, jws=_JWS), kind)) is not None:
             return claims, pem
     raise UnknownKey(
         "no registered key has signed this token",
@@ -244,7 +246,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
 def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
     """The claims of a token that this cluster signed. Raises Unauthenticated."""
     for key in (*keys, *(derived_key(key, _WITH_REFS) for key in keys)):
-        if (claims := _verified(token, key, (_OWN_ALGORITHM,), Minted)) is not None:
+        if (claims := _verified(token, _own_key(key), Minted)) is not None:
             # A stolen key must not make an admin's token, or match a maker by an empty id.
             if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
                 break
@@ -254,7 +256,11 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
 
 def sign(claims: Minted, key: bytes) -> str:
     """Returns the token with these claims."""
-    return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), key, _OWN_ALGORITHM)
+    return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), _own_key(key))
+
+
+def _own_key(secret: bytes) -> jwt.Key:
+    return jwt.Key.from_secret(secret, _OWN_ALGORITHM)
 
 
 def derived_key(secret: bytes, purpose: bytes) -> bytes:
@@ -287,12 +293,10 @@ def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
     raise InvalidArgument(f"the key must be Ed25519, P-256, or RSA of {_RSA_BITS_MIN} bits or more")
 
 
-def _verified[Claims: BaseModel](
-    token: bytes, key: Any, algorithms: Sequence[str], kind: type[Claims]
-) -> Claims | None:
+def _verified[Claims: BaseModel](token: bytes, key: jwt.Key, kind: type[Claims]) -> Claims | None:
     """Verifies a token and returns its claims; None if this key has not signed it."""
     try:
-        return kind.model_validate_json(_JWS.decode(token, key, algorithms))
+        return kind.model_validate_json(_JWS.decode(token, key))
     except jwt.PyJWTError:
         return None
     except ValidationError as error:

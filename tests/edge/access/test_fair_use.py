@@ -44,7 +44,10 @@ def test_a_share_belongs_to_the_maker_of_a_token_or_to_the_sub_of_an_issuer(api,
     api.call(api.access.AddIssuer, access_pb2.AddIssuerRequest(issuer=issuer))
     claims = {"iss": team, "aud": "us", "exp": int(time.time()) + 3600}
     claims |= {"repositories": [path], "operations": ["read"]}
-    tokens = {f"{team}:{sub}": jwt.encode({**claims, "sub": sub}, key, "EdDSA") for sub in "ab"}
+    tokens = {
+        f"{team}:{sub}": jwt.encode({**claims, "sub": sub}, jwt.Key.load(key, "EdDSA"))
+        for sub in "ab"
+    }
     user = add_user(api, "read")
     for name, token in {**tokens, user.user: user.token}.items():
         child = mint(api, path, token, as_name="child")

@@ -119,12 +119,12 @@ def test_a_node_whose_clock_is_behind_goes_by_log_time(api, team, app, monkeypat
 def test_only_the_registered_key_signs(api, team, app):
     platform = Platform(api, team, "RS256")
     claims = platform.claims()
-    start = jwt.encode(claims, b"x" * 32, "HS256").rpartition(".")[0]
+    start = jwt.encode(claims, jwt.Key.from_secret(b"x" * 32)).rpartition(".")[0]
     by_public_key = hmac.digest(pem(platform.key).encode(), start.encode(), "sha256")
     for token in (
         f"{start}.{base64url_encode(by_public_key).decode()}",
         jwt.encode(claims, None, "none"),
-        jwt.encode(claims, Platform(api, team).key, "EdDSA"),
+        jwt.encode(claims, jwt.Key.load(Platform(api, team).key, "EdDSA")),
         "eyJ.x.y",
     ):
         assert reading(api, app, token) == "UNAUTHENTICATED"
@@ -233,5 +233,8 @@ def test_the_signing_key_makes_no_token_without_a_maker_or_a_limit(api, app, cha
 
     claims = jwt.decode(mint(api, app), options={"verify_signature": False})
     [key] = api.under_test.do(keys())
-    assert reading(api, app, jwt.encode(claims, key)) == "OK"
-    assert reading(api, app, jwt.encode(claims | changed, key)) == "UNAUTHENTICATED"
+    assert reading(api, app, jwt.encode(claims, jwt.Key.from_secret(key))) == "OK"
+    assert (
+        reading(api, app, jwt.encode(claims | changed, jwt.Key.from_secret(key)))
+        == "UNAUTHENTICATED"
+    )

@@ -60,7 +60,9 @@ class GitHub:
     def accepts(self, scheme, proof):
         required = {"require": ["iat", "exp"]}
         try:
-            claims = jwt.decode(proof, self.public_key, ["RS256"], required, issuer="Iv1.app")
+            claims = jwt.decode(
+                proof, jwt.Key.load(self.public_key, "RS256"), options=required, issuer="Iv1.app"
+            )
         except jwt.PyJWTError:
             return False
         return scheme == "Bearer" and claims["exp"] <= time.time() + 600

@@ -496,7 +496,7 @@ def tokens_of_all_kinds(node, team):
         "file user": node.demo.token,
         "user": user.token,
         "minted": access.mint_token(f"{team}/app", write=True).token,
-        "signed": jwt.encode(claims, key, "EdDSA"),
+        "signed": jwt.encode(claims, jwt.Key.load(key, "EdDSA")),
         "single sign-on": provider.token(person, 3000, aud="git", azp="git"),
         "other application": provider.token(person, 3000, aud="git", azp="wiki"),
     }

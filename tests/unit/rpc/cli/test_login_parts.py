@@ -192,7 +192,8 @@ def test_the_device_flow_slows_down_and_outlasts_an_outage(serve, monkeypatch):
 
 def test_a_failed_refresh_loses_no_refresh_token(serve, tmp_path):
     server, path = serve(), tmp_path / "login"
-    token = jwt.encode({"iat": 0, "exp": 3600}, "k" * 32)  # the clocks are far apart
+    far_apart = {"iat": 0, "exp": 3600}  # from this machine's clock
+    token = jwt.encode(far_apart, jwt.Key.from_secret("k" * 32))
     answers = [(503, {}), (200, {"refresh_token": "r2"}), (200, {"id_token": token}), (400, {})]
     server.answers = {"/": answers}
     SavedLogin(
@@ -359,5 +360,5 @@ def test_a_login_of_0_9_covers_no_other_node_and_can_be_undone(tmp_path, monkeyp
 
 def test_a_backdated_token_is_not_used_past_its_expiry():
     now_s = int(now().timestamp())
-    token = jwt.encode({"iat": now_s - 300, "exp": now_s + 3600}, "k" * 32)
+    token = jwt.encode({"iat": now_s - 300, "exp": now_s + 3600}, jwt.Key.from_secret("k" * 32))
     assert 3500 < oidc.lifetime_s({"id_token": token}) < 3600

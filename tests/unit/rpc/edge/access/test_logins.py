@@ -320,7 +320,7 @@ async def test_no_token_of_ours_goes_to_the_forge(node, logins, forge):
     user, sign = node.user().user, add_issuer(node)
     for token in (LONG, "short", "from-a-file\n"):
         add_token(node, user, token)
-    expired, minted = sign(exp=1), jwt.encode({"iss": "quorepo"}, b"x" * 32)
+    expired, minted = sign(exp=1), jwt.encode({"iss": "quorepo"}, jwt.Key.from_secret(b"x" * 32))
 
     for header, is_valid in [
         (f"Bearer {TOKEN}", True),
@@ -350,7 +350,7 @@ async def test_no_token_of_ours_goes_to_the_forge(node, logins, forge):
 async def test_other_credentials_go_to_the_forge(node, logins):
     add_cache(node, "cache/")
     add_token(node, node.user().user, "jenkins")
-    signed = jwt.encode({"iss": "another forge"}, b"x" * 32)
+    signed = jwt.encode({"iss": "another forge"}, jwt.Key.from_secret(b"x" * 32))
 
     for header in (basic("jenkins", "a-token-of-the-forge"), f"Bearer {signed}"):
         assert await logins.for_git(header, CACHED, "") == ADMITTED

@@ -44,7 +44,7 @@ def test_a_private_key_is_refused_even_behind_its_public_key():
 @pytest.mark.parametrize("name", ["förge", "\ud800"])
 def test_an_issuers_name_is_ascii(name):
     with pytest.raises(Unauthenticated):
-        issuer_of(jwt.encode({"iss": name}, b"x" * 32).encode())
+        issuer_of(jwt.encode({"iss": name}, jwt.Key.from_secret(b"x" * 32)).encode())
 
 
 def test_only_write_includes_read():
@@ -60,7 +60,7 @@ def test_a_token_limited_to_refs_is_valid_with_the_key_of_each_release():
 
     for token in sign(limited, key), sign(limited, former_key):
         assert check_minted(token.encode(), (key,)).reach[0].refs == ()
-    assert jwt.api_jws.decode(sign(limited, key), key, ["HS256"])  # one key signs all new tokens
+    assert jwt.api_jws.decode(sign(limited, key), jwt.Key.from_secret(key))  # not a derived key
 
 
 def test_the_audit_text_of_a_refusal_names_an_actor_only_if_there_is_one():
