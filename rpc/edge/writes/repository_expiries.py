@@ -87,9 +87,10 @@ class RepositoryExpiries:
         if self.directory.level < _KEEP_EXPIRY_LEVEL:
             return [f"{new_path!r} will {deleted}; see `{removal} {last_argument(new_path)}`"]
 
-        next_step = f"pass --keep-expiry, or first run `{removal} {last_argument(path)}`"
+        option = "pass --keep-expiry (keep_expiry in the API)"
+        next_step = f"{option}, or first run `{removal} {last_argument(path)}`"
         if is_deleted:
-            next_step = f"pass --keep-expiry; `{removal} {last_argument(new_path)}` then removes it"
+            next_step = f"{option}; `{removal} {last_argument(new_path)}` then removes it"
         raise Rejected(
             f"{path!r} has an expiry, and would {deleted} in its new folder too",
             unchanged=True,
