@@ -202,13 +202,13 @@ def _omit_empty_packets(connection: asyncssh.SSHServerConnection) -> None:
 
     They protect only CBC ciphers (RFC 4251, section 9.3.1), which are never offered.
     """
-    send = weakref.WeakMethod(connection.send_packet)  # a cycle would keep closed connections
+    send = weakref.WeakMethod(connection._send_packet)  # a cycle would keep closed connections
 
-    def send_packet(pkttype: int, *args: bytes, **options: Any) -> None:
+    def send_packet(pkttype: int, *args: Any, **options: Any) -> None:
         if pkttype != _MSG_IGNORE and (method := send()):
             method(pkttype, *args, **options)
 
-    connection.send_packet = send_packet  # type: ignore[method-assign]
+    connection._send_packet = send_packet  # type: ignore[method-assign]
 
 
 class _Connection(asyncssh.SSHServer):
