@@ -235,6 +235,8 @@ def node(tmp_path: Path) -> Iterator[Node]:
     node = Node(tmp_path)
     yield node
     node.repair.close()
+    for reader in node.scrubber._readers.values():  # only `run` closes them
+        reader.close()
 
 
 def flip(path: Path) -> bytes:

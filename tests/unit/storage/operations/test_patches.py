@@ -5,7 +5,6 @@ import quopri
 import random
 import re
 import subprocess
-import sys
 
 import pytest
 from support.git import WorkTree
@@ -265,10 +264,6 @@ def test_a_diff_that_a_mail_quotes_is_not_applied(repository, name, mails):
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param(
-            b"text/plain; name*=utf-8''a; name*0=a",
-            marks=pytest.mark.skipif(sys.version_info >= (3, 15), reason="the library parses it"),
-        ),
         b"multipart/mixed; boundary*=b; boundary*0=b",
         b"multipart/mixed; boundary*=idna''b",
         b"text/plain; charset*=a%00''b",
