@@ -5,11 +5,14 @@ Owns the form of `docs/cli.md`; a test compares. `python -m quorepo.rpc.cli.refe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_CODES
+from quorepo.rpc.cli.common.options import common_options, output_option, request_id_option
 
 _WIDTH = 100
 _INTRODUCTION = """\
@@ -52,6 +55,19 @@ Generated from the `--help` texts by `make generate`; do not edit.
 | code | meaning |
 |---|---|
 """
+_COMMON_OPTIONS = """
+## Common options
+
+Every command takes `-h` and `--help`. "Common options" below a command lists which of these it
+also takes. "Connection" stands for the first five.
+
+```text
+{options}
+```
+"""
+
+# An option's names and text, as --help prints them.
+_HelpRecord = tuple[str, str]
 
 
 def reference() -> str:
@@ -59,20 +75,64 @@ def reference() -> str:
     from quorepo.rpc.cli.main import root
 
     codes = "".join(f"| {code} | {meaning} |\n" for code, meaning in EXIT_CODES.items())
-    return _INTRODUCTION + codes + "".join(_sections(root, None, "quorepo"))
+
+    common = _common_options()
+    formatter = click.HelpFormatter(width=_WIDTH)
+    formatter.write_dl([record for records in common.values() for record in records])
+    options = _COMMON_OPTIONS.format(options=formatter.getvalue().rstrip())
+
+    return _INTRODUCTION + codes + options + "".join(_sections(root, None, "quorepo", common))
 
 
-def _sections(command: click.Command, parent: click.Context | None, name: str) -> Iterator[str]:
+def _common_options() -> dict[str, list[_HelpRecord]]:
+    """Returns the sets of options that many commands share, by their names in the page."""
+
+    def records(decorator: Callable[[Callable[..., Any]], Any]) -> list[_HelpRecord]:
+        command = click.command("example")(decorator(lambda: None))
+        context = click.Context(command)
+        return [record for each in command.params if (record := each.get_help_record(context))]
+
+    output = records(output_option)
+    return {
+        "connection": [record for record in records(common_options) if record not in output],
+        "`-o`": output,
+        "`--request-id`": records(request_id_option),
+    }
+
+
+def _sections(
+    command: click.Command,
+    parent: click.Context | None,
+    name: str,
+    common: Mapping[str, list[_HelpRecord]],
+) -> Iterator[str]:
     settings = {**command.context_settings, "terminal_width": _WIDTH, "max_content_width": _WIDTH}
     context = click.Context(command, info_name=name, parent=parent, **settings)
-    lines = (line.rstrip() for line in command.get_help(context).splitlines())
-    text = "\n".join(lines)
-    yield f"\n## `{context.command_path}`\n\n```text\n{text}\n```\n"
+
+    # An option of the same name with another text, such as a longer timeout, stays in place.
+    records = [option.get_help_record(context) for option in command.params]
+    taken = [label for label, shared in common.items() if set(shared) <= set(records)]
+    omitted = [record for label in taken for record in common[label]]
+
+    yield f"\n## `{context.command_path}`\n\n```text\n{_help_without(context, omitted)}\n```\n"
+    if taken:
+        yield f"\nCommon options: {', '.join(taken)}.\n"
+
     if isinstance(command, click.Group):
         for child in command.list_commands(context):
             found = command.get_command(context, child)
             assert found is not None
-            yield from _sections(found, context, child)
+            yield from _sections(found, context, child, common)
+
+
+def _help_without(context: click.Context, omitted: Sequence[_HelpRecord]) -> str:
+    """Returns the help of the context's command, without `--help` and the omitted options."""
+    command = copy.copy(context.command)
+    command.add_help_option = False
+    command.params = [
+        option for option in command.params if option.get_help_record(context) not in omitted
+    ]
+    return "\n".join(line.rstrip() for line in command.get_help(context).splitlines())
 
 
 if __name__ == "__main__":

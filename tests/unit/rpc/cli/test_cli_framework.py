@@ -442,3 +442,13 @@ def test_the_reference_is_current() -> None:
     # In a new process, because click keeps the help option that a command got at its first use.
     printed = subprocess.check_output([sys.executable, "-m", "quorepo.rpc.cli.reference"])
     assert printed.decode() == written, "run `make generate` and commit the result"
+
+
+def test_the_reference_states_the_common_options_once() -> None:
+    written = (Path(__file__).resolve().parents[4] / "docs" / "cli.md").read_text()
+    sections = {part.partition("\n")[0]: part for part in written.split("\n## ")}
+
+    assert written.count("How long to wait for an answer.  [default: 15s]") == 1
+    assert "Common options: connection, `-o`, `--request-id`." in sections["`quorepo repo create`"]
+    assert "Common options: `-o`." in sections["`quorepo config show`"]
+    assert "--timeout" in sections["`quorepo doctor`"]  # its own
