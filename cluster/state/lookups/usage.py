@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from sqlite3 import Connection
+from typing import NamedTuple
 
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
@@ -27,6 +28,27 @@ _COUNTED = (
 )
 
 # ruff: noqa: S608 - only constants are put into the queries
+
+
+class Summary(NamedTuple):
+    """A repository's stored bytes, including those that forks share, and its last push."""
+
+    pack_bytes: int
+    lfs_bytes: int
+    pushed_ms: int | None  # None: its history has no change of a ref
+
+
+def summaries(storage: Connection, repository_ids: Collection[str]) -> dict[str, Summary]:
+    """Returns the summaries of living or deleted repositories. It reads no row of an LFS file."""
+    lfs = "(SELECT bytes FROM lfs_totals WHERE repository_id = value)"
+    query = f"""SELECT value,
+        (SELECT coalesce(sum(pack_bytes), 0) FROM packs WHERE repository_id = value),
+        coalesce({lfs if has_format(storage, LFS_FORMAT) else "NULL"}, 0),
+        (SELECT time_ms FROM transactions WHERE repository_id = value AND kind = 'update'
+            ORDER BY counter DESC LIMIT 1)
+        FROM json_each(?)"""
+    rows = storage.execute(query, (json.dumps([*repository_ids]),))
+    return {key: Summary(*values) for key, *values in rows}
 
 
 def counted_bytes(*packs: PackRow | PackAddition) -> int:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import heapq
+import itertools
 import math
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
@@ -236,6 +238,12 @@ def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> C
     }
 
 
+_ORDERS: Mapping[str, Callable[[Repository], float]] = {
+    "size": lambda one: -(one.pack_bytes + one.lfs_bytes),
+    "pushed": lambda one: one.push_time.timestamp() if one.push_time else 0,
+}
+
+
 @command.command("list", cls=ReadCommand)
 @click.option("--prefix", default="", help="Only paths that start with this.")
 @click.option("--contains", default="", help="Only paths containing this text.")
@@ -245,34 +253,59 @@ def _compare(found: Repository, source_id: str, expires_in_s: float | None) -> C
     help="Only read-only or only writable repositories; default: both.",
 )
 @click.option("--forks/--no-forks", default=None, help="Only forks or non-forks; default: both.")
+@click.option(
+    "--sort",
+    type=click.Choice(list(_ORDERS), case_sensitive=False),
+    help="size: the largest first; pushed: the longest without a push first. Default: by path.",
+)
+@click.option("--limit", type=click.IntRange(min=1), help="Show only the first so many.")
 @common_options
 def list_(
-    prefix: str, contains: str, read_only: bool | None, forks: bool | None, settings: Settings
+    prefix: str,
+    contains: str,
+    read_only: bool | None,
+    forks: bool | None,
+    sort: str | None,
+    limit: int | None,
+    settings: Settings,
 ) -> None:
-    """Lists repositories sorted by path.
+    """Lists repositories with their sizes and last pushes.
+
+    A size counts packs and LFS files, including those that forks share. --sort reads the whole
+    listing before it prints, so on a large site add --prefix or --limit.
 
     \b
     Examples:
       quorepo repo list
       quorepo repo list --prefix team/ -o json
       quorepo repo list --contains app --writable
+      quorepo repo list --sort size --limit 20
     """
     with api_client(settings) as client:
-        listed = client.repositories.list(
+        listed: Iterable[Repository] = client.repositories.list(
             prefix, path_contains=contains, read_only=read_only, is_fork=forks
         )
-        documents = [_document(repository) for repository in listed]
+        if sort:
+            order = _ORDERS[sort]
+            listed = heapq.nsmallest(limit, listed, order) if limit else sorted(listed, key=order)
+        documents = [_document(repository) for repository in itertools.islice(listed, limit)]
+    emit(documents, settings.output, lambda: _print_listing(documents))
+
+
+def _print_listing(documents: list[dict[str, Any]]) -> None:
     keys = ["path", "revision", "ref_count", "pack_count", "head", "create_time"]
     titles = ["path", "revision", "refs", "packs", "head", "created"]
     if any("expire_time" in document for document in documents):
         keys, titles = [*keys, "expire_time"], [*titles, "expires"]
-    emit(
-        documents,
-        settings.output,
-        lambda: print_table(
-            "", titles, [[document.get(key, "never") for key in keys] for document in documents]
-        ),
-    )
+    rows = [
+        [
+            *(document.get(key, "never") for key in keys),
+            document["push_time"] or "-",
+            size_text(document["pack_bytes"] + document["lfs_bytes"]),
+        ]
+        for document in documents
+    ]
+    print_table("", [*titles, "pushed", "size"], rows)
 
 
 @command.command("info", cls=ReadCommand)
@@ -405,6 +438,11 @@ def _document(repository: Repository) -> dict[str, Any]:
         "ref_count": repository.ref_count,
         "pack_count": repository.pack_count,
         "checksum": repository.checksum,
+        "pack_bytes": repository.pack_bytes,
+        "lfs_bytes": repository.lfs_bytes,
+        "push_time": repository.push_time and moment(repository.push_time),
+        "read_only": repository.read_only,
+        "description": repository.description,
         **_end(repository.expire_time),
     }
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import random
 import shlex
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 from support.cli import Run, runner
 
 import quorepo
+from quorepo.rpc.common.units import size_text
 from quorepo.types import FileAction, Signature
 
 AUTHOR = "Ada <ada@example.org>"
@@ -190,3 +193,47 @@ def test_words_in_an_error_do_not_choose_the_exit_code(run, path, commits):
     missing = run("file", "get", path, "nothing was tried")
     assert "nothing was tried" in missing.stderr
     assert missing.exit_code == 1
+
+
+def commit_noise(client, path, size):
+    noise = [FileAction("write", "noise", random.Random(size).randbytes(size))]
+    client.operations.commit_files(path, "main", noise, message="noise\n", author=ADA)
+
+
+def test_repositories_are_listed_by_size_or_by_their_last_push(run, client, path):
+    for name in ("large", "empty", "small", "medium"):
+        client.repositories.create(f"{path}/{name}")
+    for name, size in ("medium", 20_000), ("large", 50_000), ("small", 10):
+        commit_noise(client, f"{path}/{name}", size)
+    client.repositories.update(f"{path}/medium", description="no push", read_only=True)
+
+    def listed(*options):
+        printed = run("repo", "list", "--prefix", f"{path}/", "-o", "json", *options).stdout
+        return {row["path"].removeprefix(f"{path}/"): row for row in json.loads(printed)}
+
+    assert list(listed("--sort", "size")) == ["large", "medium", "small", "empty"]
+    assert list(listed("--sort", "pushed", "--limit", "3")) == ["empty", "medium", "large"]
+    assert list(listed("--limit", "2")) == ["empty", "large"]
+
+    rows = listed()
+    assert rows["large"]["pack_bytes"] == client.repositories.size(f"{path}/large").pack_bytes
+    assert rows["empty"]["push_time"] is None
+    assert (rows["medium"]["description"], rows["medium"]["read_only"]) == ("no push", True)
+    assert "KiB" in run("repo", "list", "--prefix", f"{path}/large").stdout
+
+
+def test_a_deleted_repository_and_its_purge_show_its_size(run, client, path, tmp_path):
+    client.repositories.create(path)
+    commit_noise(client, path, 50_000)
+    (file := tmp_path / "file").write_bytes(b"x" * 3000)
+    client.lfs.upload(path, file, oid_sha256=hashlib.sha256(file.read_bytes()).hexdigest())
+    sizes = {"pack_bytes": client.repositories.size(path).pack_bytes, "lfs_bytes": 3000}
+    shown = size_text(sum(sizes.values()))
+    assert shown in run("repo", "list", "--prefix", path).stdout
+    client.repositories.delete(path)
+
+    listing, dry_run = ("repo", "deleted", "--below", path), ("repo", "purge", path, "--dry-run")
+    assert sizes.items() <= json.loads(run(*listing, "-o", "json").stdout)[0].items()
+    assert sizes.items() <= json.loads(run(*dry_run, "-o", "json").stdout).items()
+    assert shown in run(*listing).stdout
+    assert shown in run(*dry_run).stderr

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorepo.cluster.groups import GROUP_STORAGE
+from quorepo.cluster.state.lookups.usage import summaries
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
@@ -206,6 +207,9 @@ class DeletionCalls:
         rows, following = await self._visible_repositories.undeletable_page(
             caller(), after, size, request.below.strip("/")
         )
+        sizes = await self._reads.states.in_group(
+            GROUP_STORAGE, lambda state: summaries(state, [row.repository_id for row in rows])
+        )
         found = [
             repository_pb2.DeletedRepository(
                 repository_id=row.repository_id,
@@ -213,6 +217,8 @@ class DeletionCalls:
                 delete_time=timestamp(row.deleted_ms or 0),
                 purge_time=timestamp(row.purge_ms or 0),
                 revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+                pack_bytes=sizes[row.repository_id].pack_bytes,
+                lfs_bytes=sizes[row.repository_id].lfs_bytes,
             )
             for row in rows
         ]

@@ -13,6 +13,7 @@ from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.lookups.purges import deleted_at_path, sharing_repositories
+from quorepo.cluster.state.lookups.usage import summaries
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.edge.access.guard import Guard
@@ -114,6 +115,9 @@ class RepositoryPurges:
             group, lambda state: sharing_repositories(state, row.repository_id)
         )
         page = [fork for fork in forks if fork[0] > after][:_FORKS_MAX]
+        size = await self._reads.states.in_group(
+            group, lambda state: summaries(state, [row.repository_id])[row.repository_id]
+        )
 
         def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
             return [
@@ -132,4 +136,6 @@ class RepositoryPurges:
             forks=await self._reads.states.in_group(GROUP_DIRECTORY, named),
             fork_count=len(forks),
             has_backup=bool(self._backup.url),
+            pack_bytes=size.pack_bytes,
+            lfs_bytes=size.lfs_bytes,
         )

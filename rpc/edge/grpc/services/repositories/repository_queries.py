@@ -7,6 +7,7 @@ from functools import partial
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.cluster.state.lookups.listings import with_counts
+from quorepo.cluster.state.lookups.usage import summaries
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.config.git_settings import is_hidden
@@ -174,9 +175,16 @@ class QueryCalls:
     async def _described(
         self, messages: list[repository_pb2.Repository]
     ) -> list[repository_pb2.Repository]:
-        """Completes messages with their expiry and with what depends on rights."""
-        ends_ms = await self._expiries.times_ms([one.repository_id for one in messages])
+        """Completes messages with their sizes, their expiry and what depends on rights."""
+        ids = [one.repository_id for one in messages]
+        ends_ms = await self._expiries.times_ms(ids)
+        found = await self._reads.states.in_group(
+            GROUP_STORAGE, partial(summaries, repository_ids=ids)
+        )
         for message in messages:
+            message.pack_bytes, message.lfs_bytes, pushed_ms = found[message.repository_id]
+            if pushed_ms is not None:
+                message.push_time.FromMilliseconds(pushed_ms)
             message.past_open = self._guard.is_past_open(
                 Resource(message.path, message.repository_id)
             )
