@@ -13,9 +13,10 @@ from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.path_limits import rule_at
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_edit, who_can_push
 from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
-from quorepo.rpc.edge.access.rule_fields import Trait
+from quorepo.rpc.edge.access.rule_fields import Trait, restricts_refs_equally
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
@@ -236,6 +237,39 @@ class RepositoryRules:
         rules = rules_for(self._directory, identity, Resource(new_path))
         return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
 
+    def _arrival_rules(
+        self, identity: Identity, source: Resource, new_path: str, is_fork: bool
+    ) -> list[RefRule]:
+        """Returns the rules that the refs must pass on their way to a path."""
+        rules = self._new_rules(identity, source, new_path)
+        if is_fork:
+            return rules
+        return [rule for rule in rules if not self._has_equal(identity, source, rule)]
+
+    def _has_equal(self, identity: Identity, source: Resource, rule: RefRule) -> bool:
+        """Whether a folder of the source has an equal rule, and the caller administers both.
+
+        A rule need not have been there when the refs were pushed. So the repository's own rule
+        never counts, and neither does a tenant's copy of a limit that was set from above.
+        """
+
+        def administers(scope: str) -> bool:
+            return self._guard.administers(identity, Resource(scope))
+
+        if not (rule.scope.endswith("/") and administers(rule.scope)):
+            return False
+
+        scopes = (rule.scope, *Resource(source.path).scopes)
+        rows = self._directory.rows(access.policies_on, RULE, scopes)
+        stored = {row.scope: rule_at(source, row) for row in rows if row.name == rule.pattern}
+        wanted = stored.pop(rule.scope, None)
+        return wanted is not None and any(
+            restricts_refs_equally(held, wanted)
+            and administers(scope)
+            and (administers(rule.set_from) or held.set_from in Resource(rule.set_from).scopes)
+            for scope, held in stored.items()
+        )
+
     async def _check_arrival(
         self,
         origin: Origin,
@@ -248,7 +282,7 @@ class RepositoryRules:
         """Checks all refs as if they were pushed, against the rules that are new to them and with
         callbacks. Returns the checked revision counter; None if there is nothing to check."""
         ctx, source = _request_context(), Resource(view.path, view.repository_id)
-        rules = self._new_rules(ctx.identity, source, new_path)
+        rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
         for _round in range(_ROUNDS_MAX):
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if not (rules or callbacks):
@@ -262,7 +296,7 @@ class RepositoryRules:
                 break
             ctx.require("read" if is_fork else "admin", source)
             ctx.require("create", Resource(new_path))
-            rules = self._new_rules(ctx.identity, source, new_path)
+            rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
             callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if (rules, callbacks, view.row.counter) == examined:
                 return view.row.counter

@@ -1,0 +1,49 @@
+"""An admin of two folders moves a repository between their equal rules without being a pusher."""
+
+import pytest
+
+from quorepo.errors import PermissionDenied
+
+PROTECTED = {"no_force": True, "pushers": ["boss", "chief"]}
+
+
+@pytest.fixture
+def new(admin, team, app):
+    new = f"{team[:-1]}-new/"
+    admin.rules.set(new, "main", **PROTECTED)
+    return new
+
+
+def refused():
+    return pytest.raises(PermissionDenied, match="only boss and chief can push")
+
+
+def test_admin_of_both_folders_moves_between_equal_rules(admin, writer, user, team, app, new):
+    admin.rules.set(team, "main", no_force=True, pushers=["chief", "boss"])
+    admin.access.grant(user.user, "admin", team)
+    admin.access.grant(user.user, "write", new)
+    with refused():
+        writer.repositories.rename(app, f"{new}app")
+
+    admin.access.grant(user.user, "admin", new)
+    with refused():
+        writer.repositories.fork(app, f"{new}fork")
+    assert writer.repositories.rename(app, f"{new}app").path == f"{new}app"
+
+
+def test_own_or_different_rule_does_not_count(admin, team, app, new):
+    admin.rules.set(app, "main", **PROTECTED)
+    admin.rules.set(team, "main", no_force=True, pushers=["boss", "chief", "other"])
+    admin.rules.set(team, "other", **PROTECTED)
+    with refused():
+        admin.repositories.rename(app, f"{new}app")
+
+
+def test_tenant_cannot_copy_a_limit_that_was_set_from_above(admin, writer, user, team, app):
+    new = f"{team[:-1]}-new/"
+    admin.rules.set(new, "*", max_file_bytes=1)
+    for folder in team, new:
+        admin.access.grant(user.user, "admin", folder)
+    writer.rules.set(team, "*", max_file_bytes=1)
+    with pytest.raises(PermissionDenied, match=new):
+        writer.repositories.rename(app, f"{new}app")
