@@ -30,6 +30,7 @@ class ListAuditRecordsRequest(_message.Message):
     KINDS_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """one repository (`team/app`), or all below a path (`team/`); empty: `/`"""
     user: _builtins.str
@@ -37,6 +38,8 @@ class ListAuditRecordsRequest(_message.Message):
     page_size: _builtins.int
     """default and maximum: 1000. A page may be shorter or empty before the end"""
     page_token: _builtins.str
+    token_id: _builtins.str
+    """Only the requests with this token, or with tokens that it minted. Needs the admin role on `/`."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """unset: all that is kept"""
@@ -54,10 +57,11 @@ class ListAuditRecordsRequest(_message.Message):
         kinds: _abc.Iterable[Global___AuditRecord.Kind.ValueType] | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        token_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "page_size", b"page_size", "page_token", b"page_token", "path", b"path", "since", b"since", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kinds", b"kinds", "page_size", b"page_size", "page_token", b"page_token", "path", b"path", "since", b"since", "token_id", b"token_id", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -164,6 +168,7 @@ class AuditRecord(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     USER_LABEL_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
     kind: Global___AuditRecord.Kind.ValueType
     user: _builtins.str
     """empty: the caller had no valid credential"""
@@ -193,6 +198,10 @@ class AuditRecord(_message.Message):
     """continues the listing after this record"""
     user_label: _builtins.str
     """a readable name from the issuer's `name_claim`, or empty; not unique"""
+    token_id: _builtins.str
+    """The id of the caller's token as ListTokens has it; for a minted token, that of its maker. Empty
+    for other credentials, and unless the reader is an admin of `/`.
+    """
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """log time of a change, else the clock of `node`"""
@@ -220,10 +229,11 @@ class AuditRecord(_message.Message):
         client: _builtins.str = ...,
         page_token: _builtins.str = ...,
         user_label: _builtins.str = ...,
+        token_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "client", b"client", "count", b"count", "detail", b"detail", "kind", b"kind", "node", b"node", "page_token", b"page_token", "path", b"path", "reason", b"reason", "refs", b"refs", "refs_more", b"refs_more", "repository_id", b"repository_id", "request_id", b"request_id", "subject", b"subject", "time", b"time", "user", b"user", "user_label", b"user_label", "via", b"via"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "client", b"client", "count", b"count", "detail", b"detail", "kind", b"kind", "node", b"node", "page_token", b"page_token", "path", b"path", "reason", b"reason", "refs", b"refs", "refs_more", b"refs_more", "repository_id", b"repository_id", "request_id", b"request_id", "subject", b"subject", "time", b"time", "token_id", b"token_id", "user", b"user", "user_label", b"user_label", "via", b"via"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,6 +32,12 @@ _REFS_IN_A_LINE = 3
 )
 @click.option("--user", default="", metavar="NAME", help="Only this user, including NAME:sub.")
 @click.option(
+    "--token-id",
+    default="",
+    metavar="ID",
+    help="Only this token, even if revoked, and those that it minted. For admins of /.",
+)
+@click.option(
     "--since",
     default="24h",
     show_default=True,
@@ -47,7 +53,12 @@ _REFS_IN_A_LINE = 3
 )
 @common_options
 def command(
-    path: str, user: str, since: datetime | None, kinds: tuple[AuditKind, ...], settings: Settings
+    path: str,
+    user: str,
+    token_id: str,
+    since: datetime | None,
+    kinds: tuple[AuditKind, ...],
+    settings: Settings,
 ) -> None:
     """Lists changes, refusals and reads, oldest first. Requires the admin role on the path.
 
@@ -58,11 +69,14 @@ def command(
     Examples:
       quorepo audit --path team/app --since 2h
       quorepo audit --user alice --kind refusal --since yesterday -o json
+      quorepo audit --token-id 5f2b8c1e9a7d3046 --since 7d
     """
     records = []
     problems: dict[str, str] = {}  # by node; only the page that meets damage reports it
     with api_client(settings) as client:
-        for page in client.audit.pages(path, user=user, since=since, kinds=kinds):
+        for page in client.audit.pages(
+            path, user=user, token_id=token_id, since=since, kinds=kinds
+        ):
             problems |= {node.name: node.problem for node in page.nodes if node.problem}
             for record in page.records:
                 if settings.output in ("json", "yaml"):
@@ -101,6 +115,7 @@ def _line(record: AuditRecord) -> str:
         f"and {more} more refs" if more else "",
         record.reason,
         record.detail and _word(record.detail),
+        record.token_id and f"token {record.token_id}",
         record.via and f"{record.via} from {record.client}",
         record.node and f"on {record.node}",
         f"({record.count} times)" if record.count > 1 else "",

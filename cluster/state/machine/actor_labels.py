@@ -1,4 +1,4 @@
-"""The readable names of the actors in a group's history. Pure, see apply.py."""
+"""The readable names and token ids of the actors in a group's history. Pure, see apply.py."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from sqlite3 import Connection
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
-from quorepo.cluster.state.machine.schema.policy_kinds import ACTOR_LABEL
+from quorepo.cluster.state.machine.schema.policy_kinds import ACTOR_LABEL, ACTOR_TOKEN
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_page
 
@@ -29,11 +29,37 @@ def label_at(connection: Connection, log_index: int, actor: str) -> str:
     return "" if row is None else str(row[0], "utf-8")
 
 
+def record_token(context: Context, token_id: bytes) -> None:
+    """Stores the id of the token with which the request was made."""
+    migrate(context.connection, RECOVERY_FORMAT)
+    # The requests of a shared entry have one index, and may have one actor with several tokens.
+    row = (ACTOR_TOKEN, f"{context.log_index:020}", context.request_id.hex(), token_id)
+    context.connection.execute("INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", row)
+
+
+def token_at(connection: Connection, log_index: int, request_id: bytes = b"") -> str:
+    """Returns the id of a request's token in hex, or "". Only a shared entry needs `request_id`."""
+    if not has_format(connection, RECOVERY_FORMAT):
+        return ""
+    query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND ? IN (name, '')"
+    row = connection.execute(query, (ACTOR_TOKEN, f"{log_index:020}", request_id.hex())).fetchone()
+    return "" if row is None else bytes(row[0]).hex()
+
+
 def cut_labels(context: Context, _before_ms: int, rows_max: int) -> int:
     """Deletes labels of entries that have left the history, and returns their number."""
-    check_page(context.connection, "policies", "kind, scope", (ACTOR_LABEL,), rows_max)
+    return _cut(context, ACTOR_LABEL, rows_max)
+
+
+def cut_tokens(context: Context, _before_ms: int, rows_max: int) -> int:
+    """Deletes token ids of entries that have left the history, and returns their number."""
+    return _cut(context, ACTOR_TOKEN, rows_max)
+
+
+def _cut(context: Context, kind: str, rows_max: int) -> int:
+    check_page(context.connection, "policies", "kind, scope", (kind,), rows_max)
     return context.connection.execute(
         "DELETE FROM policies WHERE (kind, scope, name) IN (SELECT kind, scope, name FROM policies"
         " WHERE kind = ? AND scope <= ? ORDER BY scope, name LIMIT ?)",
-        (ACTOR_LABEL, f"{group_cut(context.connection)[0]:020}", rows_max),
+        (kind, f"{group_cut(context.connection)[0]:020}", rows_max),
     ).rowcount

@@ -59,6 +59,7 @@ from quorepo.cluster.state.machine import (
     timelines,
     tombstones,
 )
+from quorepo.cluster.state.machine.actor_labels import record_token
 from quorepo.cluster.state.machine.batch import Batch
 from quorepo.cluster.state.machine.commands import (
     FIRST_SEEN_AHEAD_MS_MAX,
@@ -326,6 +327,8 @@ def _apply_once(
         applied = _dispatch(context, kind, command)
         batch.defer(on=True)
     assert applied.result is not None
+    if command.token_id and not applied.result.HasField("rejection"):
+        record_token(context, command.token_id)
     if applied.result.rejection.reason not in _NOT_KEPT:
         if command.request_digest:
             applied.result.asker.actor = command.actor

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any
 
 from quorepo.cluster.state.machine import expiries, landing, lfs, locks, repositories
-from quorepo.cluster.state.machine.actor_labels import cut_labels
+from quorepo.cluster.state.machine.actor_labels import cut_labels, cut_tokens
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.history_details import delete_rule_versions
@@ -138,6 +138,7 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
         (_cut_path_changes, before_ms),
         (_cut_transactions, before_ms),
         (cut_labels, before_ms),
+        (cut_tokens, before_ms),
         (_cut_removed_packs, files_ms),
         (lfs.cut_removed_files, files_ms),
         (_empty_tombstones, files_ms),

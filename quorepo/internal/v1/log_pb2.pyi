@@ -296,6 +296,7 @@ class Command(_message.Message):
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     ACTOR_LABEL_FIELD_NUMBER: _builtins.int
     AFTER_LARGE_ENTRY_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
     DELETE_REPOSITORY_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
@@ -350,6 +351,8 @@ class Command(_message.Message):
     """level 14: the actor's readable name, which the history keeps"""
     after_large_entry: _builtins.int
     """Level 16, only for an entry that takes long: the log index of the last such entry, or 0. After another: TURN_TAKEN."""
+    token_id: _builtins.bytes
+    """level 17: the id of the actor's stored token, which the history keeps"""
     @_builtins.property
     def create_repository(self) -> Global___CreateRepository:
         """storage groups"""
@@ -466,6 +469,7 @@ class Command(_message.Message):
         request_digest: _builtins.bytes = ...,
         actor_label: _builtins.str = ...,
         after_large_entry: _builtins.int | None = ...,
+        token_id: _builtins.bytes = ...,
         create_repository: Global___CreateRepository | None = ...,
         delete_repository: Global___DeleteRepository | None = ...,
         transaction: Global___Transaction | None = ...,
@@ -505,7 +509,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "after_large_entry", b"after_large_entry", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry", "actor", b"actor", "actor_label", b"actor_label", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "after_large_entry", b"after_large_entry", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry", "actor", b"actor", "actor_label", b"actor_label", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "after_large_entry", b"after_large_entry", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "empty_tombstones", b"empty_tombstones", "enable_tier", b"enable_tier", "end_membership_change", b"end_membership_change", "end_retention", b"end_retention", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release", b"release", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "rewind_time", b"rewind_time", "set_end", b"set_end", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "stored", b"stored", "token_id", b"token_id", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after_large_entry: _TypeAlias = _typing.Literal["after_large_entry"]  # noqa: Y015
     _WhichOneofArgType__after_large_entry: _TypeAlias = _typing.Literal["_after_large_entry", b"_after_large_entry"]  # noqa: Y015

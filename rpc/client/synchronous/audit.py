@@ -32,6 +32,7 @@ class Audit:
         path: str = "/",
         *,
         user: str = "",
+        token_id: str = "",
         since: datetime | None = None,
         kinds: Sequence[AuditKind] = (),
         page_size: int = 1000,
@@ -43,6 +44,7 @@ class Audit:
         Args:
             path: one repository (`team/app`), all below a path (`team/`), or `/`.
             user: NAME includes `NAME:sub`.
+            token_id: only requests with this token, or with tokens that it minted.
             since: a time without a zone is in UTC.
             kinds: empty: all.
             token: `next_token` of a page with the same arguments.
@@ -50,6 +52,7 @@ class Audit:
         request = pb.ListAuditRecordsRequest(
             path=path,
             user=user,
+            token_id=token_id,
             since=codecs.timestamp(since),
             kinds=[choice("kinds", _KINDS, kind) for kind in kinds or _KINDS],
             page_size=page_size,
@@ -71,6 +74,7 @@ def _record(message: pb.AuditRecord) -> AuditRecord:
         kind=_WORDS[message.kind],
         user=message.user,
         user_label=message.user_label,
+        token_id=message.token_id,
         action=message.action,
         path=message.path,
         repository_id=message.repository_id,

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.credentials import last_owner
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.edge.access.access_times import is_undeleted_since
@@ -31,7 +32,11 @@ from quorepo.rpc.edge.access.mirror_records import (
     is_below_seal,
     nearest_folder,
 )
-from quorepo.rpc.edge.access.refused_logins import ExpiredCredential
+from quorepo.rpc.edge.access.refused_logins import (
+    WRONG_CREDENTIAL,
+    ExpiredCredential,
+    RefusedCredential,
+)
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     AccessClaims,
@@ -64,6 +69,7 @@ from quorepo.v1 import access_pb2
 # An ID token may list hundreds of groups. Our listeners and deploy/nginx take 32 KiB.
 HEADER_CHARACTERS_MAX = 28 * 1024
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
+_MAKER_GONE = "the token that minted this token is no longer valid"
 _GRACE_MS = 60_000  # for the clock of an issuer
 # The application that got a token, in OpenID Connect, in RFC 9068 and at Microsoft.
 _CLIENT_CLAIMS = ("azp", "client_id", "appid")
@@ -346,6 +352,9 @@ class Logins:
                     f"{error.message}, as far as this node knows, but it cannot reach a majority",
                     next_step="use another node",
                 ) from None
+            if is_ours and proofs[-1].kind == "token" and not isinstance(error, RefusedCredential):
+                # The history lacks a removed user's first token, and whatever was cut from it.
+                raise _refusal(proofs[-1].value, "", WRONG_CREDENTIAL) from None
             raise
 
     def _replicated(self, proof: Proof, overtime_ms: int = 0) -> Identity:
@@ -371,7 +380,7 @@ class Logins:
         identity, begins_ms, used_ms, created_ms = authenticated
         now_ms = directory.now_ms()
         if 0 < identity.expires_ms <= now_ms - overtime_ms:
-            raise ExpiredCredential(identity.user, proof)
+            raise ExpiredCredential(identity.user, proof, identity.token_id)
         if now_ms < begins_ms:
             raise RefusedToken(
                 "the token is not valid yet, or outlives its issuer's maximum lifetime",
@@ -402,11 +411,26 @@ class Logins:
 
     def _stored(self, proof: Proof, user: str = "") -> _Authenticated:
         """Looks up a credential in the directory. With `user`, a digest's prefix is enough."""
+        token_id = proof.value[:ID_BYTES].hex() if proof.kind == "token" else ""
         for row in self._directory.rows(access.usable_credentials, *proof):
             if user in ("", row.user):
-                identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
+                identity = Identity(
+                    row.user, "none", row.user, (), row.expires_ms, True, proof, token_id=token_id
+                )
                 return _Authenticated(identity, used_ms=row.used_ms, created_ms=row.created_ms)
-        raise _unknown(proof.kind)
+        raise self._refusal_of_token(proof.value) if token_id else _unknown(proof.kind)
+
+    def _refusal_of_token(self, digest: bytes) -> Unauthenticated:
+        """Returns the error for an unusable token.
+
+        If no user had it, it gets no id here, because it may be somebody's password elsewhere.
+        """
+        rows = self._directory.rows
+        owners = rows(access.owner_of, digest) or rows(last_owner, digest[:ID_BYTES].hex())
+        if not owners:
+            return _unknown("token")
+        why = f"{owners[0]}: the token was revoked, or its user is disabled"
+        return _refusal(digest, owners[0], why)
 
     def _issuer(self, iss: str) -> bytes:
         """Returns an issuer's record; empty if unknown, so outsiders can't tell which exist."""
@@ -487,8 +511,10 @@ class Logins:
             else:
                 in_file = file_users.with_token(claims.maker, made_with.value)
                 maker = in_file or self._stored(made_with, claims.maker).identity
+        except RefusedCredential as error:
+            raise RefusedCredential(_MAKER_GONE, user=claims.sub, token_id=error.token_id) from None
         except Unauthenticated:
-            raise Unauthenticated("the token that minted this token is no longer valid") from None
+            raise Unauthenticated(_MAKER_GONE) from None
         identity = dataclasses.replace(
             maker,
             user=claims.sub,
@@ -525,6 +551,16 @@ def _key_id(pem: str) -> str:
 
 def _unknown(kind: str) -> Unauthenticated:
     return Unauthenticated(f"unknown {kind}", next_step=_NEXT_STEP)
+
+
+def _refusal(digest: bytes, user: str, why: str) -> RefusedCredential:
+    """Returns an error that names a token for the audit. The client learns only "unknown token"."""
+    unknown = _unknown("token")
+    refusal = RefusedCredential(
+        unknown.message, user=user, token_id=digest[:ID_BYTES].hex(), next_step=unknown.next_step
+    )
+    refusal.why = why
+    return refusal
 
 
 @cached_by_token(4096)

@@ -23,18 +23,29 @@ log = logging.getLogger(__name__)
 WINDOW_S: Final = 60.0
 LINES_MAX: Final = 5  # of one address in a window
 ADDRESSES_MAX: Final = 200  # with a window of their own; all others share one
+WRONG_CREDENTIAL: Final = "wrong credential"
 _OTHERS: Final = "others"
 _IPV6_PREFIX: Final = 64  # one customer has all addresses of it
 _PATH_CHARACTERS_MAX: Final = 200
 
 
-class ExpiredCredential(RefusedToken):
+class RefusedCredential(RefusedToken):
+    """Raised for a token or key that the audit can name. The client does not learn whose it is."""
+
+    def __init__(self, message: str, *, user: str, token_id: str, next_step: str = "") -> None:
+        super().__init__(message, next_step=next_step, actor=user)
+        self.user = user
+        self.token_id = token_id
+
+
+class ExpiredCredential(RefusedCredential):
     """Raised when a known user's token or key has expired."""
 
-    def __init__(self, user: str, proof: Proof) -> None:
+    def __init__(self, user: str, proof: Proof, token_id: str) -> None:
         next_step = RENEW_KEY if proof.kind == "key" else "get a new token"
-        super().__init__("the credential has expired", next_step=next_step, actor=user)
-        self.user, self.credential = user, credential_name(proof)
+        message = "the credential has expired"
+        super().__init__(message, user=user, token_id=token_id, next_step=next_step)
+        self.credential = credential_name(proof)
         if proof.kind != "signed":
             self.why += f" ({self.credential})"
 
@@ -48,7 +59,7 @@ class RefusedLogins:
     def __init__(
         self,
         window_s: float = WINDOW_S,
-        on_each: Callable[[str, str, str, str, str], None] = lambda *_: None,
+        on_each: Callable[[str, str, str, str, str, str], None] = lambda *_: None,
     ) -> None:
         """`on_each` gets the arguments of every `report`."""
         self._on_each = on_each
@@ -56,11 +67,17 @@ class RefusedLogins:
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
     def report(
-        self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
+        self,
+        via: str,
+        client: str,
+        path: str = "",
+        why: str = WRONG_CREDENTIAL,
+        user: str = "",
+        token_id: str = "",
     ) -> None:
         """Counts a refused login, and logs it at a limited rate. `why` must not quote what the
         client sent, unless an issuer has signed it."""
-        self._on_each(via, client, path, why, user)
+        self._on_each(via, client, path, why, user, token_id)
         network = network_of(client)
         if network not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             network = _OTHERS
@@ -77,13 +94,14 @@ class RefusedLogins:
     def report_error(
         self, via: str, client: str, path: str, error: Exception, has_credential: bool = True
     ) -> None:
-        """Calls `report` with the reason for an error, and the user of an expired credential."""
-        why = "wrong credential" if has_credential else "no credential"
+        """Calls `report` with the reason for an error, and the owner of a known credential."""
+        why = WRONG_CREDENTIAL if has_credential else "no credential"
         if isinstance(error, RefusedToken):
             why = error.why
-        self.report(
-            via, client, path, why, error.user if isinstance(error, ExpiredCredential) else ""
-        )
+        if isinstance(error, RefusedCredential):
+            self.report(via, client, path, why, error.user, error.token_id)
+        else:
+            self.report(via, client, path, why)
 
     def _close(self, network: str) -> None:
         left_out = self._counts.pop(network) - LINES_MAX

@@ -23,6 +23,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     time_ms: int = 0
     user: str = ""
     user_label: str = ""
+    token_id: str = ""
     action: str
     path: str = ""
     repository_id: str = ""
@@ -61,6 +62,15 @@ class Query(NamedTuple):
     repository_id: str = ""  # that has this path now; its former paths match too
     user: str = ""
     hidden: tuple[bytes, ...] = ()  # starts of the ref names that the caller does not see
+    token_id: str = ""
+
+    def wants(self, entry: Entry, repository_id: str) -> bool:
+        """Whether an entry about the repository with this id matches all filters."""
+        return (
+            self.token_id in ("", entry.token_id)
+            and self.wants_user(entry.user)
+            and self.wants_repository(entry.path, repository_id)
+        )
 
     def wants_user(self, user: str) -> bool:
         """Whether the filter matches this user. A filter NAME also matches NAME:sub."""

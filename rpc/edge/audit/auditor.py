@@ -9,6 +9,8 @@ import contextlib
 import dataclasses
 from typing import Any
 
+from quorepo.cluster.state.machine.schema.access import TOKEN_ID_LEVEL
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.audit.trail import Trail
@@ -84,6 +86,16 @@ class AuditedRequest(RequestContext):
         if self.is_change and self.has_proposed and isinstance(exception[0], DamagedState):
             raise after_proposal(exception[0]) from exception[0]
 
+    def about_to_propose(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
+        """Also puts the id of the caller's token into the command, for the history."""
+        identity = self.identity
+        # A change of the members has no level, must not get one, and is not in the history.
+        names_token = identity.token_id and command.actor == identity.user and command.level
+        if names_token and self._auditor.directory.level >= TOKEN_ID_LEVEL:
+            command.token_id = bytes.fromhex(identity.token_id)
+            command.level = max(command.level, TOKEN_ID_LEVEL)
+        RequestContext.about_to_propose(self, command, request_digest)
+
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""
         if self.is_read and self._is_read_due:
@@ -116,6 +128,7 @@ class AuditedRequest(RequestContext):
         entry = Entry(
             user=user,
             user_label=self.identity.label,
+            token_id=self.identity.token_id,
             action=self.action,
             path=path,
             repository_id=repository_id,
@@ -187,6 +200,7 @@ class AuditedRequest(RequestContext):
         entry = Entry(
             user=user,
             user_label=self.identity.label,
+            token_id=self.identity.token_id,
             action=self.action,
             path=resource.path,
             repository_id=resource.repository_id,
@@ -214,12 +228,15 @@ class Auditor:
         """Creates the audited context in which one request is served."""
         return AuditedRequest(self, identity, action, via, client, change)
 
-    def login_refused(self, via: str, client: str, path: str, why: str, user: str) -> None:
+    def login_refused(
+        self, via: str, client: str, path: str, why: str, user: str, token_id: str
+    ) -> None:
         """Counts a refused login."""
         resource = self.resource(path.rstrip("/") if via == "http" else "")
         self.trail.logins.count(
             Entry(
                 user=_text(user),
+                token_id=token_id,
                 action="login",
                 path=resource.path,
                 repository_id=resource.repository_id,

@@ -22,7 +22,7 @@ from quorepo.cluster.state.lookups.history import (
 )
 from quorepo.cluster.state.lookups.key_ranges import Range, starting_with
 from quorepo.cluster.state.lookups.purges import is_purged
-from quorepo.cluster.state.machine.actor_labels import label_at
+from quorepo.cluster.state.machine.actor_labels import label_at, token_at
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
@@ -97,11 +97,17 @@ def _transactions(
         if not (query.wants_user(row["actor"]) and query.wants_repository(path, repository_id)):
             yield key, None
             continue
+        token_id = token_at(storage, row["log_index"], row["request_id"])
+        if query.token_id not in ("", token_id):
+            yield key, None
+            continue
+
         changes = ref_changes(storage, repository_id, row["counter"])
         shown = [change for change in changes if not is_hidden(change[0], query.hidden)]
         entry = Entry(
             user=row["actor"],
             user_label=label_at(storage, row["log_index"], row["actor"]),
+            token_id=token_id,
             action=_ACTIONS.get(row["kind"]) or row["kind"],
             path=path,
             repository_id=repository_id,
@@ -123,9 +129,14 @@ def _purges(storage: Connection, source: str, query: Query, ids: set[str] | None
         tombstone = repository_in(storage, row["repository_id"])
         assert tombstone is not None, "a tombstone stays for ever"
         path, repository_id = tombstone.deleted_path or "", tombstone.repository_id
-        entry = Entry(user=row["actor"], action="purge", path=path, repository_id=repository_id)
-        is_wanted = query.wants_user(entry.user) and query.wants_repository(path, repository_id)
-        yield key, entry if is_wanted else None
+        entry = Entry(
+            user=row["actor"],
+            token_id=token_at(storage, row["log_index"]),
+            action="purge",
+            path=path,
+            repository_id=repository_id,
+        )
+        yield key, entry if query.wants(entry, repository_id) else None
 
 
 def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
@@ -135,9 +146,7 @@ def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
             storage, "access_history", source, query.after, _access_of(storage, query)
         ):
             entry = _access_entry(storage, row)
-            is_wanted = query.wants_user(entry.user) and query.wants_repository(
-                entry.path, row["scope"]
-            )
+            is_wanted = query.wants(entry, row["scope"])
             is_gone = row["action"] != "erase" and is_purged(storage, row["scope"])
             yield key, entry if is_wanted and not is_gone else None
 
@@ -146,6 +155,7 @@ def _access_entry(state: Connection, row: Row) -> Entry:
     return Entry(
         user=row["actor"],
         user_label=label_at(state, row["log_index"], row["actor"]),
+        token_id=token_at(state, row["log_index"]),
         action=row["action"],
         path=row["path"],
         repository_id="" if row["scope"].endswith("/") else row["scope"],
@@ -176,8 +186,8 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
                 replace(whole, other_path=old),
             ]
         # The storage group has the deletion that a release belongs to.
-        is_wanted = whole.action != "release" and query.wants_user(whole.user)
+        is_wanted = whole.action != "release"
         for part, entry in enumerate(parts):
             if (key := key_of(row["time_ms"], row["log_index"], part)) > query.after:
-                matches = is_wanted and query.wants_repository(entry.path, entry.repository_id)
+                matches = is_wanted and query.wants(entry, entry.repository_id)
                 yield key, entry if matches else None

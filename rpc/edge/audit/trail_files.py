@@ -193,8 +193,6 @@ def _steps(file: _Reader, source: str, number: int, query: Query) -> Iterator[St
     start = bisect.bisect(range(file.size), False, key=is_later)
     file.has_skipped = False  # damage before the start is not part of this page
     for key, entry in keyed(start):
-        matches = query.wants_user(entry.user) and query.wants_repository(
-            entry.path, entry.repository_id
-        )
+        matches = query.wants(entry, entry.repository_id)
         if key > query.after:  # a damaged line without a checksum may be out of order
             yield key, entry if matches else None

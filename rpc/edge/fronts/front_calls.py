@@ -26,9 +26,15 @@ class ForwardedRefusals(RefusedLogins):
         self.kept: list[list[str]] = []
 
     def report(
-        self, via: str, client: str, path: str = "", why: str = "wrong credential", user: str = ""
+        self,
+        via: str,
+        client: str,
+        path: str = "",
+        why: str = "wrong credential",
+        user: str = "",
+        token_id: str = "",
     ) -> None:
-        texts = (via, client, path, why, user)
+        texts = (via, client, path, why, user, token_id)
         self.kept.append([text.encode(errors="backslashreplace").decode() for text in texts])
 
 

@@ -129,6 +129,8 @@ class Identity:
     meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden
     label: str = ""  # a readable name from a token's claim; only for display
     issued_ms: int = dataclasses.field(default=0, compare=False)  # of a signed token; 0: unknown
+    # Of a token in the directory, or of the one that began a minted token's chain; for the audit.
+    token_id: str = dataclasses.field(default="", compare=False)
 
     @property
     def reads_all(self) -> bool:

@@ -1,25 +1,27 @@
 """The audit shows an admin the changes, refusals and reads of a path, and nothing else."""
 
+import dataclasses
 import json
 import logging
 import time
 from datetime import UTC, datetime
 
 import pytest
-from support.access import add_user, create, grant, mint, reading, revoke
+from support.access import add_user, create, git_request, grant, mint, reading, revoke
 from support.api.api_methods import ask, good, reads
 from support.callbacks import NO, SECRET, serving_hook
 from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import push_history, serving_api
+from support.levels import raise_level, starting_at
 from support.ssh import running_ssh, with_key
 from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.audit import audit_entries
-from quorepo.v1 import event_pb2, ref_pb2
+from quorepo.v1 import event_pb2, ref_pb2, user_pb2
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +80,7 @@ def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, ca
     assert [ref.new_oid for record in records for ref in record.refs] == [oid]
     assert {(r.node, r.via, r.client) for r in records if r.node} == {("n1", "http", "127.0.0.1")}
     assert {r.path for r in audit(api, "/", user=reader.user)} == {path}
-    assert audit(api, path, writer.token) == records
+    assert audit(api, path, writer.token) == [dataclasses.replace(r, token_id="") for r in records]
     for file in (api.under_test.edge.config.node.data_dir / "audit").iterdir():
         assert not any(token in file.read_text() for token in tokens)
         assert file.stat().st_mode & 0o077 == file.parent.stat().st_mode & 0o077 == 0
@@ -266,3 +268,74 @@ def test_a_merge_to_a_ref_is_recorded_with_that_ref(api, team, work):
     api.under_test.settle()
     records = [r for r in audit(api, path) if [one.name for one in r.refs] == [ref]]
     assert sorted(record.kind for record in records) == ["change", "refusal"]
+
+
+def test_a_token_id_selects_its_changes_reads_and_refusals(api, team, work, tmp_path):
+    url = api.under_test.url
+    first = add_user(api, "write", f"{team}/")
+    second = api.call(api.users.CreateToken, user_pb2.CreateTokenRequest(user=first.user))
+    work.commit("first")
+    work.git("push", url(f"{team}/app", first.token), "main")
+    work.git("push", url(f"{team}/app", second.token), "main:other")
+    refs_of(url(f"{team}/app", mint(api, f"{team}/app", second.token)))
+    work.git("ls-remote", url("elsewhere", second.token), check=False)
+    api.under_test.settle()
+
+    records = audit(api, "/", token_id=second.id)
+    assert {r.token_id for r in records} == {second.id}
+    assert [ref.name for r in records for ref in r.refs] == ["refs/heads/other"]
+    assert {("read", "fetch"), ("refusal", "fetch")} <= {(r.kind, r.action) for r in records}
+    assert {r.action for r in audit(api, "/", token_id=first.id, kinds=["change"])} == {
+        "update",
+        "grant",
+    }
+
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    lines = run("audit", "--token-id", second.id).stdout.splitlines()
+    assert [f"token {second.id}" in line for line in lines] == [True] * len(records)
+
+
+@pytest.mark.parametrize("end", ["revoked", "user removed", "expired", "maker revoked"])
+def test_a_refused_token_is_named_in_the_audit_and_not_to_the_client(api, team, end, monkeypatch):
+    user = add_user(api, "write")
+    create(api, team)
+    token = mint(api, team, user.token) if end == "maker revoked" else user.token
+    with connect(api) as client:
+        if end == "user removed":
+            client.users.remove(user.user)
+        elif end == "expired":
+            user = client.users.create_token(user.user, ttl_s=60)
+            token = user.token
+            later_ms = api.under_test.edge.directory.now_ms() + 120_000
+            monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: later_ms)
+        else:
+            client.users.revoke_token(user.user, user.id)
+
+    answer = git_request(api, token, f"/{team}/info/refs?service=git-upload-pack")
+    assert answer.status == 401
+    assert user.user.encode() not in answer.body
+    (record,) = audit(api, "/", token_id=user.id, kinds=["refusal"])
+    assert (record.action, record.client) == ("login", "127.0.0.1")
+    assert record.user == ("" if end == "user removed" else user.user)
+
+
+def test_no_id_helps_to_guess_a_token(api, team):
+    owner = add_user(api, "admin", f"{team}/")
+    create(api, f"{team}/app")
+    git_request(api, "a-password", f"/{team}/app/info/refs?service=git-upload-pack")
+    assert [r.token_id for r in audit(api, f"{team}/")] == ["", "", ""]
+
+    with pytest.raises(errors.PermissionDenied):
+        audit(api, f"{team}/", owner.token, token_id=owner.id)
+    with pytest.raises(errors.InvalidArgument) as raised:
+        audit(api, "/", token_id=owner.token)
+    assert owner.token not in str(raised.value)
+
+
+def test_a_change_has_no_token_id_while_older_nodes_may_apply_it(tmp_path):
+    with starting_at(16), serving_api(tmp_path / "data") as api:
+        user = add_user(api, "admin")
+        create(api, "held", user.token)
+        raise_level(api.under_test)
+        create(api, "upgraded", user.token)
+        assert {record.path for record in audit(api, "/", token_id=user.id)} == {"upgraded"}

@@ -180,11 +180,13 @@ class Log:
         first_seen_ms: int | None = None,
         version: int = 1,
         label: str = "",
+        token_id: bytes = b"",
     ) -> Entry:
         """A new request unless `request` repeats one; first seen now unless told otherwise."""
         seen = self.now_ms if first_seen_ms is None else first_seen_ms
         encoded = command(body, self._request(request), first_seen_ms=seen, version=version)
         encoded.actor_label = label
+        encoded.token_id = token_id
         return self._append("command", encoded.SerializeToString(), None)
 
     def shared(

@@ -1,4 +1,4 @@
-"""Looks up when users' tokens and keys expire. Only reads."""
+"""Looks up when users' tokens and keys expire, and who had a revoked token. Only reads."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.lookups.access import UserRow, credentials_of
+from quorepo.cluster.state.machine.schema.local_indexes import TOKEN_CHANGES
 from quorepo.cluster.state.machine.schema.policy_kinds import VALID_SINCE
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import NEVER_EXPIRES
@@ -48,3 +49,12 @@ def expiring_count(connection: Connection, from_ms: int, to_ms: int, life_ms: in
     """Counts enabled users' credentials that expire in this period, after more than `life_ms`."""
     query = f"SELECT count(*) {_EXPIRING} AND expires_ms - credentials.created_ms > ?"
     return list(connection.execute(query, (from_ms, to_ms, life_ms)).fetchone())
+
+
+def last_owner(connection: Connection, token_id: str) -> list[str]:
+    """Returns the user who last had a token, if the history still tells. Only for the audit."""
+    query = (
+        f"SELECT subject FROM access_history {TOKEN_CHANGES} AND detail = ?"  # noqa: S608
+        " ORDER BY log_index DESC LIMIT 1"
+    )
+    return [user for (user,) in connection.execute(query, (token_id,))]

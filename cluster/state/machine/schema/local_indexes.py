@@ -21,6 +21,7 @@ _RETAINED = "WHERE purge_ms IS NOT NULL"
 # with `kind = ?` again for each call, to see whether the index applies.
 EXCLUSIONS = "WHERE +role = 'none'"
 ASKED_MIRRORS = f"WHERE +kind = '{MIRROR_ASKED}'"
+TOKEN_CHANGES = "WHERE action IN ('token add', 'token remove')"  # noqa: S105
 # These two search the JSON that the edge writes; test_record_searches.py checks that they agree.
 SEALED_MIRRORS = f"""WHERE +kind = '{MIRROR}' AND instr(record, '"is_sealed":true')"""
 TROUBLED_MIRRORS = f"""WHERE +kind = '{MIRROR_STATE}' AND instr(record, '"is_failing":true')
@@ -54,6 +55,7 @@ _INDEXES = {
         formats.ACCESS_FORMAT,
         "access_history (detail) WHERE action IN ('rename', 'release')",
     ),
+    "token_changes": (formats.ACCESS_FORMAT, f"access_history (detail) {TOKEN_CHANGES}"),
     "notable_webhooks": (formats.ACCESS_FORMAT, f"policies (scope) {NOTABLE_WEBHOOKS}"),
     "removed_digests": (0, "removed_packs (digest)"),
 }

@@ -109,6 +109,11 @@ RULE_VERSION: Final = "rule version"
 # Deletion: by `CutHistory`, once the history is truncated up to that entry.
 ACTOR_LABEL: Final = "actor label"
 
+# The stored token with which a request was made, from level 17, in any group.
+# Key: index, the request id in hex. Record: the token's id.
+# Deletion: as for ACTOR_LABEL.
+ACTOR_TOKEN: Final = "actor token"  # noqa: S105
+
 # One occasion on which log time was set back, in every group.
 # Key: `/`, the rewind's number in 10 digits. Record: a serialized Rewind.
 # Deletion: never.

@@ -9,6 +9,7 @@ from support.state.state_log import (
     REPOSITORY,
     Machine,
     RecordingFiles,
+    command,
     pack,
     pruning,
     replacement,
@@ -21,6 +22,7 @@ from support.state.state_log import (
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.lookups import callers
 from quorepo.cluster.state.machine import erasure, packs
+from quorepo.cluster.state.machine.actor_labels import token_at
 from quorepo.cluster.state.machine.apply import (
     FIRST_SEEN_AHEAD_MS_MAX,
     REQUEST_WINDOW_MS,
@@ -28,6 +30,7 @@ from quorepo.cluster.state.machine.apply import (
 )
 from quorepo.cluster.state.machine.schema.recovery import uses_access
 from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
+from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -179,6 +182,29 @@ def test_history_truncation_deletes_the_actor_labels_of_its_entries(machine):
     cut(machine)
     kept = machine.connection.execute("SELECT record FROM policies").fetchall()
     assert kept == [(b"present name",)]
+
+
+def test_each_request_of_a_shared_entry_keeps_its_own_token_id(machine):
+    members = []
+    for number, token_id in enumerate([b"\1", b"\2", b""], 100):
+        body = transaction(update(f"refs/heads/{number}", 1))
+        member = command(body, number, first_seen_ms=machine.log.now_ms)
+        member.token_id = token_id
+        members.append((member, False))
+    entry = machine.log.raw(share_entry(members, []).SerializeToString())
+    machine.apply_entry(entry)
+
+    found = [token_at(machine.connection, entry.index, request_id(n)) for n in (100, 101, 102)]
+    assert found == ["01", "02", ""]
+
+
+def test_history_truncation_deletes_the_token_ids_of_its_entries(machine):
+    machine.apply(transaction(update(MAIN, 1)), token_id=b"former")
+    machine.log.now_ms += 10 * DAY_MS
+    machine.apply(transaction(update("refs/heads/new", 1)), token_id=b"present")
+    assert counts(machine, "policies") == [2]
+    cut(machine)
+    assert machine.connection.execute("SELECT record FROM policies").fetchall() == [(b"present",)]
 
 
 @pytest.mark.parametrize("keeps_former", [False, True], ids=["format 4", "format 7"])

@@ -10,6 +10,7 @@ import functools
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.rows import NodeRow
+from quorepo.rpc.common.option_levels import newest_option, path_at
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
@@ -25,6 +26,7 @@ from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.workers.shares import FairSemaphore
 from quorepo.v1 import audit_pb2_grpc
 from quorepo.v1.audit_pb2 import AuditNode, ListAuditRecordsRequest, ListAuditRecordsResponse
@@ -67,11 +69,21 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         administers = functools.cache(functools.partial(self._guard.administers, identity))
         if not administers(resource):
             self._guard.require(identity, "admin", resource)
+        if request.token_id and not administers(Resource("/")):
+            self._guard.require(identity, "admin", Resource("/"))
 
         hidden = self._visible_refs.hidden_from(identity)
         page = Page(request, administers, hidden)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE)
-        query = Query(page.after, size, resource.path, resource.repository_id, request.user, hidden)
+        query = Query(
+            page.after,
+            size,
+            resource.path,
+            resource.repository_id,
+            request.user,
+            hidden,
+            request.token_id,
+        )
 
         # Changes are in the replicated history, so only the node that the client asked reads them.
         # All other records are in each node's own files.
@@ -128,7 +140,9 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         answer = None
         if node.name not in page.silent:
             timeout_s = time_left_s(context, 2 * _PEER_TIMEOUT_S) / 2  # leaves time to answer
+            # An older node must refuse a filter that it does not know.
+            method = path_at(_METHOD, newest_option(request)[0])
             answer = await self._peers.pass_on(
-                node.grpc_address, _METHOD, request, ListAuditRecordsResponse, context, timeout_s
+                node.grpc_address, method, request, ListAuditRecordsResponse, context, timeout_s
             )
         page.add_answer(node.name, answer)
