@@ -226,6 +226,10 @@ class ClusterMetrics:
         self.repositories = new.gauge("repositories", "Repositories that are not deleted.")
         self.stored_pack_bytes = new.gauge(
             "stored_pack_bytes", "Packs of all repositories, and their indexes.")
+        self.retired_pack_bytes = new.gauge(
+            "retired_pack_bytes",
+            "Disk space that packs take until their retention ends: those that maintenance has "
+            "replaced, and those of deleted repositories.", "kind")
         self.stored_lfs_bytes = new.gauge(
             "stored_lfs_bytes", "LFS files of all repositories; a shared file counts once.")
         self.state_bytes = new.gauge(

@@ -330,6 +330,11 @@ class Kind(enum.StrEnum):
         "A setting that [must agree](operations.md#settings-that-must-agree) differs between "
         "nodes.",
     )
+    RESTART_PENDING = "restart_pending", Properties(
+        Subject.SETTINGS,
+        "A setting has changed in a node's file, and takes effect only after "
+        "[a restart](operations.md#restarting-all-nodes).",
+    )
     SSH_ALGORITHMS_DIFFER = "ssh_algorithms_differ", Properties(
         Subject.SETTINGS,
         "Nodes offer different [SSH algorithms](certificates.md#algorithms).",

@@ -35,8 +35,8 @@ Files with secrets have mode 0600, or 0440 where root owns them, as Kubernetes (
 with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 
 A running node checks the file every five seconds and reloads `[git.fsck]` from it, for the pushes
-that follow. Other changes take effect at the next start; the log line `configuration file
-changed` names them as `needs_restart`. If the file is invalid, the node keeps its settings, logs
+that follow. Other changes take effect at the next start; until then `quorepo status` and
+`quorepo cluster health` name them. If the file is invalid, the node keeps its settings, logs
 the problem and raises the alert `QuorepoConfigurationWrong`.
 
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of

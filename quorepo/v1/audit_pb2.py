@@ -4,15 +4,18 @@
 # source: quorepo/v1/audit.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 7, 35, 1, "", "quorepo/v1/audit.proto"
+    _runtime_version.Domain.PUBLIC,
+    7,
+    35,
+    1,
+    '',
+    'quorepo/v1/audit.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -20,43 +23,37 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
-
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x16quorepo/v1/audit.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorepo/v1/options.proto"\xcc\x01\n\x17ListAuditRecordsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x05kinds\x18\x04 \x03(\x0e\x32\x1c.quorepo.v1.AuditRecord.Kind\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x16\n\x08token_id\x18\x07 \x01(\tB\x04\xe8\x84\x1c\x11"\xb1\x01\n\x18ListAuditRecordsResponse\x12(\n\x07records\x18\x01 \x03(\x0b\x32\x17.quorepo.v1.AuditRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12$\n\x05nodes\x18\x03 \x03(\x0b\x32\x15.quorepo.v1.AuditNode\x12,\n\x08\x63ut_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp"\xa4\x04\n\x0b\x41uditRecord\x12*\n\x04kind\x18\x01 \x01(\x0e\x32\x1c.quorepo.v1.AuditRecord.Kind\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x04 \x01(\t\x12\x0c\n\x04path\x18\x05 \x01(\t\x12\x15\n\rrepository_id\x18\x06 \x01(\t\x12\x0f\n\x07subject\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\t \x01(\t\x12)\n\x04refs\x18\n \x03(\x0b\x32\x1b.quorepo.v1.AuditRecord.Ref\x12\x11\n\trefs_more\x18\x0b \x01(\r\x12\x12\n\nrequest_id\x18\x0c \x01(\t\x12\r\n\x05\x63ount\x18\r \x01(\x04\x12\x0c\n\x04node\x18\x0e \x01(\t\x12\x0b\n\x03via\x18\x0f \x01(\t\x12\x0e\n\x06\x63lient\x18\x10 \x01(\t\x12\x12\n\npage_token\x18\x11 \x01(\t\x12\x12\n\nuser_label\x18\x12 \x01(\t\x12\x10\n\x08token_id\x18\x13 \x01(\t\x1a\x35\n\x03Ref\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07old_oid\x18\x02 \x01(\t\x12\x0f\n\x07new_oid\x18\x03 \x01(\t"N\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0f\n\x0bKIND_CHANGE\x10\x01\x12\x10\n\x0cKIND_REFUSAL\x10\x02\x12\r\n\tKIND_READ\x10\x03"\xc4\x01\n\tAuditNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x08\x12\x38\n\nkept_since\x18\x03 \x03(\x0b\x32$.quorepo.v1.AuditNode.KeptSinceEntry\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1aL\n\x0eKeptSinceEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\x32|\n\x0c\x41uditService\x12l\n\x10ListAuditRecords\x12#.quorepo.v1.ListAuditRecordsRequest\x1a$.quorepo.v1.ListAuditRecordsResponse"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x30\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3'
-)
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quorepo/v1/audit.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorepo/v1/options.proto\"\xcc\x01\n\x17ListAuditRecordsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x05kinds\x18\x04 \x03(\x0e\x32\x1c.quorepo.v1.AuditRecord.Kind\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x16\n\x08token_id\x18\x07 \x01(\tB\x04\xe8\x84\x1c\x11\"\xb1\x01\n\x18ListAuditRecordsResponse\x12(\n\x07records\x18\x01 \x03(\x0b\x32\x17.quorepo.v1.AuditRecord\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12$\n\x05nodes\x18\x03 \x03(\x0b\x32\x15.quorepo.v1.AuditNode\x12,\n\x08\x63ut_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\xa4\x04\n\x0b\x41uditRecord\x12*\n\x04kind\x18\x01 \x01(\x0e\x32\x1c.quorepo.v1.AuditRecord.Kind\x12(\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x04 \x01(\t\x12\x0c\n\x04path\x18\x05 \x01(\t\x12\x15\n\rrepository_id\x18\x06 \x01(\t\x12\x0f\n\x07subject\x18\x07 \x01(\t\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\t \x01(\t\x12)\n\x04refs\x18\n \x03(\x0b\x32\x1b.quorepo.v1.AuditRecord.Ref\x12\x11\n\trefs_more\x18\x0b \x01(\r\x12\x12\n\nrequest_id\x18\x0c \x01(\t\x12\r\n\x05\x63ount\x18\r \x01(\x04\x12\x0c\n\x04node\x18\x0e \x01(\t\x12\x0b\n\x03via\x18\x0f \x01(\t\x12\x0e\n\x06\x63lient\x18\x10 \x01(\t\x12\x12\n\npage_token\x18\x11 \x01(\t\x12\x12\n\nuser_label\x18\x12 \x01(\t\x12\x10\n\x08token_id\x18\x13 \x01(\t\x1a\x35\n\x03Ref\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07old_oid\x18\x02 \x01(\t\x12\x0f\n\x07new_oid\x18\x03 \x01(\t\"N\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0f\n\x0bKIND_CHANGE\x10\x01\x12\x10\n\x0cKIND_REFUSAL\x10\x02\x12\r\n\tKIND_READ\x10\x03\"\xc4\x01\n\tAuditNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x61nswered\x18\x02 \x01(\x08\x12\x38\n\nkept_since\x18\x03 \x03(\x0b\x32$.quorepo.v1.AuditNode.KeptSinceEntry\x12\x0f\n\x07problem\x18\x04 \x01(\t\x1aL\n\x0eKeptSinceEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\x32|\n\x0c\x41uditService\x12l\n\x10ListAuditRecords\x12#.quorepo.v1.ListAuditRecordsRequest\x1a$.quorepo.v1.ListAuditRecordsResponse\"\r\x90\x02\x01\xe2\x84\x1c\x06\x08\x01\x10\x00\x30\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "quorepo.v1.audit_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.audit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals["DESCRIPTOR"]._serialized_options = b"Z\024quorepo/v1;quorepov1"
-    _globals["_LISTAUDITRECORDSREQUEST"].fields_by_name["token_id"]._loaded_options = None
-    _globals["_LISTAUDITRECORDSREQUEST"].fields_by_name[
-        "token_id"
-    ]._serialized_options = b"\350\204\034\021"
-    _globals["_AUDITNODE_KEPTSINCEENTRY"]._loaded_options = None
-    _globals["_AUDITNODE_KEPTSINCEENTRY"]._serialized_options = b"8\001"
-    _globals["_AUDITSERVICE"].methods_by_name["ListAuditRecords"]._loaded_options = None
-    _globals["_AUDITSERVICE"].methods_by_name[
-        "ListAuditRecords"
-    ]._serialized_options = b"\220\002\001\342\204\034\006\010\001\020\0000\000"
-    _globals["_LISTAUDITRECORDSREQUEST"]._serialized_start = 98
-    _globals["_LISTAUDITRECORDSREQUEST"]._serialized_end = 302
-    _globals["_LISTAUDITRECORDSRESPONSE"]._serialized_start = 305
-    _globals["_LISTAUDITRECORDSRESPONSE"]._serialized_end = 482
-    _globals["_AUDITRECORD"]._serialized_start = 485
-    _globals["_AUDITRECORD"]._serialized_end = 1033
-    _globals["_AUDITRECORD_REF"]._serialized_start = 900
-    _globals["_AUDITRECORD_REF"]._serialized_end = 953
-    _globals["_AUDITRECORD_KIND"]._serialized_start = 955
-    _globals["_AUDITRECORD_KIND"]._serialized_end = 1033
-    _globals["_AUDITNODE"]._serialized_start = 1036
-    _globals["_AUDITNODE"]._serialized_end = 1232
-    _globals["_AUDITNODE_KEPTSINCEENTRY"]._serialized_start = 1156
-    _globals["_AUDITNODE_KEPTSINCEENTRY"]._serialized_end = 1232
-    _globals["_AUDITSERVICE"]._serialized_start = 1234
-    _globals["_AUDITSERVICE"]._serialized_end = 1358
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_LISTAUDITRECORDSREQUEST'].fields_by_name['token_id']._loaded_options = None
+  _globals['_LISTAUDITRECORDSREQUEST'].fields_by_name['token_id']._serialized_options = b'\350\204\034\021'
+  _globals['_AUDITNODE_KEPTSINCEENTRY']._loaded_options = None
+  _globals['_AUDITNODE_KEPTSINCEENTRY']._serialized_options = b'8\001'
+  _globals['_AUDITSERVICE'].methods_by_name['ListAuditRecords']._loaded_options = None
+  _globals['_AUDITSERVICE'].methods_by_name['ListAuditRecords']._serialized_options = b'\220\002\001\342\204\034\006\010\001\020\0000\000'
+  _globals['_LISTAUDITRECORDSREQUEST']._serialized_start=98
+  _globals['_LISTAUDITRECORDSREQUEST']._serialized_end=302
+  _globals['_LISTAUDITRECORDSRESPONSE']._serialized_start=305
+  _globals['_LISTAUDITRECORDSRESPONSE']._serialized_end=482
+  _globals['_AUDITRECORD']._serialized_start=485
+  _globals['_AUDITRECORD']._serialized_end=1033
+  _globals['_AUDITRECORD_REF']._serialized_start=900
+  _globals['_AUDITRECORD_REF']._serialized_end=953
+  _globals['_AUDITRECORD_KIND']._serialized_start=955
+  _globals['_AUDITRECORD_KIND']._serialized_end=1033
+  _globals['_AUDITNODE']._serialized_start=1036
+  _globals['_AUDITNODE']._serialized_end=1232
+  _globals['_AUDITNODE_KEPTSINCEENTRY']._serialized_start=1156
+  _globals['_AUDITNODE_KEPTSINCEENTRY']._serialized_end=1232
+  _globals['_AUDITSERVICE']._serialized_start=1234
+  _globals['_AUDITSERVICE']._serialized_end=1358
 # @@protoc_insertion_point(module_scope)

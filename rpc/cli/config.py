@@ -1,4 +1,4 @@
-"""`quorepo config`: shows and checks a node's effective configuration without starting the node."""
+"""`quorepo config`: shows and checks a node's configuration without starting the node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def command() -> None:
 @click.option("--changed", is_flag=True, help="Omit default values.")
 @output_option
 def show(config: str, changed: bool, output: str) -> None:
-    """Shows every setting with its effective value and its origin. Secrets are hidden.
+    """Shows the settings that a node would start with, and their origins. Secrets are hidden.
+
+    A running node may still use earlier values; `quorepo cluster health` names those keys.
 
     The origins are: file, environment (with the variable), derived (from other settings) and
     default.
@@ -59,6 +61,8 @@ def show(config: str, changed: bool, output: str) -> None:
             [(entry["key"], _text(entry["value"]), entry["origin"]) for entry in shown],
         ),
     )
+    if output == "table":
+        note("these values apply at the next start; `quorepo status` names those that wait for it")
 
 
 @command.command("validate")

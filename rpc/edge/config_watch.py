@@ -50,7 +50,7 @@ class FsckRules:
 
 
 class ConfigWatch:
-    """Polls the configuration file, reloads `[git.fsck]`, and logs the keys that need a restart.
+    """Polls the configuration file, reloads `[git.fsck]`, and lists the keys that need a restart.
 
     `check` runs `refresh` in a thread.
     """
@@ -66,7 +66,7 @@ class ConfigWatch:
         # The file's state at its first reading is unknown, so the first check reads it again.
         self._stamps: tuple[object, ...] = ()
         self._problem = ""
-        self._needs_restart: list[str] = []  # the keys, as last logged
+        self.needs_restart: list[str] = []  # the keys that differ in the last valid file
         self.check = ExternalCall("the configuration file", self.refresh)
 
     def job(self) -> BackgroundJob:
@@ -100,9 +100,9 @@ class ConfigWatch:
         was_wrong, self._problem = bool(self._problem), ""
         takes = self._fsck.take(config.git)
         needs_restart = [key for key in _differences(self._started, config) if key != _TAKEN]
-        if not (takes or was_wrong or needs_restart != self._needs_restart):
+        if not (takes or was_wrong or needs_restart != self.needs_restart):
             return
-        self._needs_restart = needs_restart
+        self.needs_restart = needs_restart
         metrics.config_reloads.labels("ok").inc()
         log.info(
             "configuration file changed",

@@ -226,7 +226,8 @@ class EdgeMetrics:
     def _declare_calls(self) -> None:
         self.errors = self._counter(
             "quorepo_edge_errors",
-            "Errors returned to clients, by the reason in the error tree (storage/errors.py).",
+            "Errors returned to clients, by the reason in the error tree (storage/errors.py). "
+            "The 401 that asks git for its credential does not count.",
             "reason",
         )
 
@@ -574,10 +575,15 @@ class BackupMetrics(Collector):
     """
 
     def __init__(self) -> None:
-        self.status = backup_pb2.BackupStatus()
+        self.status: backup_pb2.BackupStatus | None = None  # until the first check
 
     def collect(self) -> Iterator[Metric]:
         status = self.status
+        if status is None:
+            return
+        meaning = "1 if the cluster has a backup.url."
+        yield GaugeMetricFamily("quorepo_backup_enabled", meaning, status.enabled)
+
         if not status.groups:
             return
         entries = sum(group.behind_entries for group in status.groups)

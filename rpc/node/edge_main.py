@@ -81,6 +81,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)
         await grpc_server.start()
         config_watch = ConfigWatch(edge.fsck, edge.metrics, config, config_path)
+        edge.node_reports.config_watch = config_watch
         jobs = [*(each.job() for each in tls.values()), config_watch.job(), *edge.jobs()]
         await stack.enter_async_context(edge.job_runner.running(jobs))
         loop.add_signal_handler(signal.SIGHUP, _reload, config_watch, *tls.values())

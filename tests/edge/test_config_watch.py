@@ -8,8 +8,11 @@ import pytest
 from support.edge import edge_config, running_edge
 from support.git import git
 
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.config_watch import ConfigWatch
+from quorepo.rpc.edge.health.setting_problems import pending_restarts
+from quorepo.v1 import cluster_pb2
 
 STRICT = '[git.fsck]\n"*" = { missingSpaceBeforeDate = "error" }\n'
 
@@ -45,6 +48,7 @@ class Node:
         self.watch = ConfigWatch(
             server.edge.fsck, server.edge.metrics, server.edge.config, self.path
         )
+        server.edge.node_reports.config_watch = self.watch
         self.check()
 
     def check(self, content=None):
@@ -112,6 +116,21 @@ def test_what_needs_a_restart_is_named_and_not_taken(node, caplog):
     [(level, line)] = told(caplog)
     assert level == "INFO"
     assert line == {"taken": "git.fsck", "needs_restart": "push.create_on_push"}
+
+
+def test_health_names_a_setting_for_as_long_as_it_waits_for_a_restart(node):
+    async def pending():
+        own = cluster_pb2.NodeStatus(name="n1")
+        node.server.edge.node_reports.add_reports([own], core_pb2.CoreStatus())
+        return list(pending_restarts([own]))
+
+    node.check(node.before + '[git]\nhidden_refs = ["refs/internal"]\n' + STRICT)
+    (problem,) = node.server.do(pending())
+    assert (problem.kind, problem.severity) == ("restart_pending", "info")
+    assert problem.what.endswith("n1: git.hidden_refs")
+
+    node.check(node.before + STRICT)
+    assert node.server.do(pending()) == []
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,14 @@ def test_two_clusters_in_two_jobs_are_two_clusters_and_one_that_is_down_is_one(t
     for name in ("n1", "n2"):
         series |= {f'up{{instance="{name}",job="quorepo-paris"}}': f"0{ALWAYS}"}
     series |= {**member("n1", "a"), **member("n1", "b", "quorepo-berlin")}
-    check_alerts(tmp_path, series, {"QuorepoClusterDown": (MINUTE, None)})
+    check_alerts(tmp_path, series, {"QuorepoAllScrapesFail": (MINUTE, None)})
+
+
+@pytest.mark.parametrize(("silent", "alert"), [(0, "QuorepoScrapeFails"), (1, "QuorepoNodeDown")])
+def test_a_failed_scrape_means_a_node_is_down_only_if_the_others_miss_one(tmp_path, silent, alert):
+    series = node("n1") | problem("n1", "node_silent", silent)
+    series['up{instance="n2",job="quorepo"}'] = f"0{ALWAYS}"
+    check_alerts(tmp_path, series, {alert: (2 * MINUTE, None)})
 
 
 def test_a_wrong_time_on_all_nodes_is_told(tmp_path):

@@ -32,11 +32,11 @@ FIRES: dict[str, dict[str, tuple[int, int | None]]] = {
     },
     "majority-recovered": {
         "QuorepoGroupWithoutLeader": (30, MINUTE),
-        # All were down for a moment, which is another alert; from then on two are.
-        "QuorepoNodeDown": (3 * MINUTE + 30, None),
+        # All were down for a moment, which is another alert; then two targets are no members.
+        "QuorepoScrapeFails": (3 * MINUTE + 30, None),
         "QuorepoNextFailureStopsPushes": (11 * MINUTE + 30, None),
     },
-    "all-down": {"QuorepoClusterDown": (MINUTE, None)},
+    "all-down": {"QuorepoAllScrapesFail": (MINUTE, None)},
     "disk-full": {"QuorepoDiskBelowReserve": (MINUTE, None), **THEN},
     "no-inodes": {"QuorepoDiskBelowReserve": (MINUTE, None), **THEN},
     "disk-hangs": {"QuorepoDiskStalled": (MINUTE, None), **THEN},

@@ -197,7 +197,9 @@ def test_every_query_of_a_dashboard_has_data(dashboard, prometheus):
     found = list(queries(dashboard, instance))
     assert len(found) > 20
     for panel, expression, _ in found:
-        without_default = expression.removesuffix(" or vector(2)")  # for when no node answers
+        if re.search("quorepo_backup_(?!enabled)", expression):
+            continue  # the demo has no backup; test_dashboards.py checks the names
+        without_default = expression.removesuffix(" or vector(-1)")  # for when all scrapes fail
         prometheus.wait_for(without_default, f"panel {panel['title']!r}")
 
 
@@ -287,7 +289,7 @@ def test_the_dashboard_says_what_became_of_the_cluster(cluster, users, prometheu
             timeout_s=40, what=f"the dashboard says {verdict}",
         )  # fmt: skip
 
-    everything, nothing = "pushes and clones", "does not answer"
+    everything, nothing = "pushes and clones", "scrape fails"
     shows("healthy", "is tolerated", everything, everything, everything)
     start = time.time()
     users.end()

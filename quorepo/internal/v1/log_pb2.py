@@ -4,15 +4,18 @@
 # source: quorepo/internal/v1/log.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 7, 35, 1, "", "quorepo/internal/v1/log.proto"
+    _runtime_version.Domain.PUBLIC,
+    7,
+    35,
+    1,
+    '',
+    'quorepo/internal/v1/log.proto'
 )
 # @@protoc_insertion_point(imports)
 
@@ -21,154 +24,153 @@ _sym_db = _symbol_database.Default()
 
 from quorepo.internal.v1 import access_pb2 as quorepo_dot_internal_dot_v1_dot_access__pb2
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1dquorepo/internal/v1/log.proto\x12\x13quorepo.internal.v1\x1a quorepo/internal/v1/access.proto"\xfc\x12\n\x07\x43ommand\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x15\n\rfirst_seen_ms\x18\x03 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x10\n\x08\x61sked_as\x18\x05 \x01(\x0c\x12\r\n\x05level\x18\x06 \x01(\r\x12\x16\n\x0erequest_digest\x18\x07 \x01(\x0c\x12\x13\n\x0b\x61\x63tor_label\x18\x08 \x01(\t\x12\x1e\n\x11\x61\x66ter_large_entry\x18\t \x01(\x04H\x01\x88\x01\x01\x12\x11\n\x08token_id\x18\xc8\x01 \x01(\x0c\x12\x42\n\x11\x63reate_repository\x18\n \x01(\x0b\x32%.quorepo.internal.v1.CreateRepositoryH\x00\x12\x42\n\x11\x64\x65lete_repository\x18\x0b \x01(\x0b\x32%.quorepo.internal.v1.DeleteRepositoryH\x00\x12\x37\n\x0btransaction\x18\x0c \x01(\x0b\x32 .quorepo.internal.v1.TransactionH\x00\x12:\n\rreplace_packs\x18\r \x01(\x0b\x32!.quorepo.internal.v1.ReplacePacksH\x00\x12+\n\x05prune\x18\x0e \x01(\x0b\x32\x1a.quorepo.internal.v1.PruneH\x00\x12\x30\n\x08set_head\x18\x0f \x01(\x0b\x32\x1c.quorepo.internal.v1.SetHeadH\x00\x12\x42\n\x11update_repository\x18\x10 \x01(\x0b\x32%.quorepo.internal.v1.UpdateRepositoryH\x00\x12\x46\n\x13undelete_repository\x18\x11 \x01(\x0b\x32\'.quorepo.internal.v1.UndeleteRepositoryH\x00\x12>\n\x0f\x66ork_repository\x18\x12 \x01(\x0b\x32#.quorepo.internal.v1.ForkRepositoryH\x00\x12>\n\x0f\x62ury_repository\x18\x13 \x01(\x0b\x32#.quorepo.internal.v1.BuryRepositoryH\x00\x12\x38\n\x0creserve_path\x18\x14 \x01(\x0b\x32 .quorepo.internal.v1.ReservePathH\x00\x12\x38\n\x0crelease_path\x18\x15 \x01(\x0b\x32 .quorepo.internal.v1.ReleasePathH\x00\x12:\n\rregister_node\x18\x16 \x01(\x0b\x32!.quorepo.internal.v1.RegisterNodeH\x00\x12;\n\x0e\x61\x64\x64_join_token\x18( \x01(\x0b\x32!.quorepo.internal.v1.AddJoinTokenH\x00\x12;\n\x0euse_join_token\x18) \x01(\x0b\x32!.quorepo.internal.v1.UseJoinTokenH\x00\x12\x41\n\x11revoke_join_token\x18* \x01(\x0b\x32$.quorepo.internal.v1.RevokeJoinTokenH\x00\x12\x36\n\x0brename_path\x18\x17 \x01(\x0b\x32\x1f.quorepo.internal.v1.RenamePathH\x00\x12M\n\x17\x62\x65gin_membership_change\x18\x1e \x01(\x0b\x32*.quorepo.internal.v1.BeginMembershipChangeH\x00\x12I\n\x15\x65nd_membership_change\x18\x1f \x01(\x0b\x32(.quorepo.internal.v1.EndMembershipChangeH\x00\x12\x41\n\x11set_node_draining\x18  \x01(\x0b\x32$.quorepo.internal.v1.SetNodeDrainingH\x00\x12\x36\n\x0braise_level\x18! \x01(\x0b\x32\x1f.quorepo.internal.v1.RaiseLevelH\x00\x12:\n\rchange_access\x18\x32 \x01(\x0b\x32!.quorepo.internal.v1.ChangeAccessH\x00\x12<\n\x0e\x62\x65gin_timeline\x18< \x01(\x0b\x32".quorepo.internal.v1.BeginTimelineH\x00\x12@\n\x10purge_repository\x18= \x01(\x0b\x32$.quorepo.internal.v1.PurgeRepositoryH\x00\x12\x36\n\x0b\x63ut_history\x18> \x01(\x0b\x32\x1f.quorepo.internal.v1.CutHistoryH\x00\x12\x37\n\x0brewind_time\x18\xaa\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.RewindTimeH\x00\x12\x38\n\x0cshared_entry\x18? \x01(\x0b\x32 .quorepo.internal.v1.SharedEntryH\x00\x12\x39\n\radd_lfs_files\x18P \x01(\x0b\x32 .quorepo.internal.v1.AddLfsFilesH\x00\x12\x39\n\rlock_lfs_path\x18U \x01(\x0b\x32 .quorepo.internal.v1.LockLfsPathH\x00\x12=\n\x0funlock_lfs_path\x18V \x01(\x0b\x32".quorepo.internal.v1.UnlockLfsPathH\x00\x12.\n\x07set_end\x18Z \x01(\x0b\x32\x1b.quorepo.internal.v1.SetEndH\x00\x12\x37\n\x0b\x65nable_tier\x18\x82\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.EnableTierH\x00\x12.\n\x06stored\x18\x83\x01 \x01(\x0b\x32\x1b.quorepo.internal.v1.StoredH\x00\x12\x30\n\x07release\x18\x84\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.ReleaseH\x00\x12;\n\rend_retention\x18\x8c\x01 \x01(\x0b\x32!.quorepo.internal.v1.EndRetentionH\x00\x12\x41\n\x10\x65mpty_tombstones\x18\xa0\x01 \x01(\x0b\x32$.quorepo.internal.v1.EmptyTombstonesH\x00\x42\x06\n\x04kindB\x14\n\x12_after_large_entry"\xa2\x01\n\x10\x43reateRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x38\n\robject_format\x18\x02 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x16\n\x0e\x64\x65\x66\x61ult_branch\x18\x03 \x01(\x0c\x12%\n\x03\x65nd\x18< \x01(\x0b\x32\x18.quorepo.internal.v1.End"&\n\x03\x45nd\x12\r\n\x05in_ms\x18\x01 \x01(\x03\x12\x10\n\x08\x61\x64min_of\x18\x02 \x01(\t"F\n\x06SetEnd\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12%\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x18.quorepo.internal.v1.End"l\n\x10\x44\x65leteRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x14\n\x0cretention_ms\x18\x03 \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18< \x01(\x03\x12\r\n\x05\x65vict\x18= \x01(\x08">\n\x12UndeleteRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x11\n\ttombstone\x18\x02 \x01(\x04"\'\n\x0e\x42uryRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t"\xba\x01\n\x07SetHead\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\x0c\x12\x14\n\x0c\x64\x65tached_oid\x18\x03 \x01(\x0c\x12\x13\n\x0bprune_epoch\x18\x04 \x01(\x04\x12\x0f\n\x07\x61ny_old\x18\x05 \x01(\x08\x12\x17\n\x0f\x65xpected_branch\x18\x06 \x01(\x0c\x12\x1d\n\x15\x65xpected_detached_oid\x18\x07 \x01(\x0c\x12\x14\n\x0ckeeps_former\x18P \x01(\x08"y\n\x10UpdateRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x18\n\x0b\x64\x65scription\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x16\n\tread_only\x18\x03 \x01(\x08H\x01\x88\x01\x01\x42\x0e\n\x0c_descriptionB\x0c\n\n_read_only"\xbe\x01\n\x0e\x46orkRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x11\n\tsource_id\x18\x02 \x01(\t\x12\x1b\n\x0ejudged_counter\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12+\n\x04only\x18\x32 \x01(\x0b\x32\x1d.quorepo.internal.v1.SomeRefs\x12%\n\x03\x65nd\x18< \x01(\x0b\x32\x18.quorepo.internal.v1.EndB\x11\n\x0f_judged_counter"7\n\x08SomeRefs\x12\r\n\x05globs\x18\x01 \x03(\t\x12\x0e\n\x06hidden\x18\x02 \x03(\x0c\x12\x0c\n\x04head\x18\x03 \x01(\x0c"\xb9\x03\n\x0bTransaction\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x19\n\x11\x63reate_if_missing\x18\x02 \x01(\x08\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x19\n\x11verified_revision\x18\x04 \x01(\x04\x12\x13\n\x0bprune_epoch\x18\x05 \x01(\x04\x12\x33\n\x0bref_updates\x18\x06 \x03(\x0b\x32\x1e.quorepo.internal.v1.RefUpdate\x12\x0e\n\x06\x61tomic\x18\x07 \x01(\x08\x12\x36\n\x0bpacks_added\x18\x08 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\x12\x14\n\x0cpush_options\x18\t \x03(\t\x12\x0e\n\x06\x61nswer\x18\n \x01(\x0c\x12\x13\n\x0bmust_create\x18\x0b \x01(\x08\x12\x0c\n\x04head\x18\x0c \x01(\x0c\x12\x19\n\x11verified_checksum\x18\r \x01(\x0c\x12-\n\x07landing\x18\x46 \x01(\x0b\x32\x1c.quorepo.internal.v1.Landing"o\n\x07Landing\x12\x32\n\x07\x63ommits\x18\x01 \x03(\x0b\x32!.quorepo.internal.v1.LandedCommit\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0f\n\x07turn_ms\x18\x03 \x01(\r\x12\x11\n\tovertaken\x18\x04 \x01(\t"6\n\x0cLandedCommit\x12\x12\n\npushed_oid\x18\x01 \x01(\x0c\x12\x12\n\nlanded_oid\x18\x02 \x01(\x0c"\x90\x01\n\x0bSharedEntry\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x32\n\x07members\x18\x02 \x03(\x0b\x32!.quorepo.internal.v1.SharedMember\x12\x36\n\x0bpacks_added\x18\x03 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition"O\n\x0cSharedMember\x12-\n\x07\x63ommand\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.Command\x12\x10\n\x08in_packs\x18\x02 \x01(\x08"f\n\tRefUpdate\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0f\n\x07new_oid\x18\x02 \x01(\x0c\x12\x18\n\x10\x65xpected_old_oid\x18\x03 \x01(\x0c\x12\x0f\n\x07\x61ny_old\x18\x04 \x01(\x08\x12\x0f\n\x07refused\x18\x05 \x01(\x08"\xf4\x01\n\x0cPackAddition\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x14\n\x0cindex_digest\x18\x02 \x01(\x0c\x12\x12\n\npack_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bindex_bytes\x18\x04 \x01(\x04\x12\x14\n\x0cobject_count\x18\x05 \x01(\x04\x12\x12\n\nthin_bytes\x18\x06 \x01(\x04\x12\x19\n\x11thin_object_count\x18\x07 \x01(\x04\x12\x33\n\x08\x65ncoding\x18\x08 \x01(\x0e\x32!.quorepo.internal.v1.PackEncoding\x12\x0c\n\x04pack\x18\t \x01(\x0c\x12\r\n\x05index\x18\n \x01(\x0c"\xb7\x01\n\x0cReplacePacks\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x13\n\x0bprune_epoch\x18\x02 \x01(\x04\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x0f\n\x07removed\x18\x04 \x03(\x0c\x12\x30\n\x05\x61\x64\x64\x65\x64\x18\x05 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition"\xf9\x01\n\x05Prune\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x13\n\x0bprune_epoch\x18\x02 \x01(\x04\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x15\n\rcomputed_from\x18\x04 \x01(\x04\x12\x1d\n\x15unreachable_before_ms\x18\x05 \x01(\x03\x12\x0f\n\x07removed\x18\x06 \x03(\x0c\x12\x30\n\x05\x61\x64\x64\x65\x64\x18\x07 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\x12\x11\n\tlfs_files\x18U \x03(\x0c"Q\n\x0b\x41\x64\x64LfsFiles\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12+\n\x05\x66iles\x18\x02 \x03(\x0b\x32\x1c.quorepo.internal.v1.LfsFile"$\n\x07LfsFile\x12\x0b\n\x03oid\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04"K\n\x0bLockLfsPath\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t"m\n\rUnlockLfsPath\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08"T\n\x0bReservePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\x12\x11\n\ttombstone\x18\x04 \x01(\x04"E\n\x0bReleasePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\x11\n\ttombstone\x18\x03 \x01(\x04"k\n\nRenamePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x10\n\x08new_path\x18\x02 \x01(\t\x12\x15\n\rrepository_id\x18\x03 \x01(\t\x12\x11\n\ttombstone\x18\x04 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x05 \x01(\x04"\x94\x01\n\x0cRegisterNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nreplica_id\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x10\n\x08http_url\x18\x04 \x01(\t\x12\x14\n\x0cgrpc_address\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x13\n\x0bmetrics_url\x18\x07 \x01(\t"\\\n\x0c\x41\x64\x64JoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x14\n\x0ckeep_learner\x18\x04 \x01(\x08"q\n\x0cUseJoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x12\n\nkey_digest\x18\x04 \x01(\x0c\x12\x15\n\rname_is_taken\x18\x05 \x01(\x08"\'\n\x0fRevokeJoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c"\xd2\x01\n\x15\x42\x65ginMembershipChange\x12\x31\n\x04kind\x18\x01 \x01(\x0e\x32#.quorepo.internal.v1.MembershipKind\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x14\n\x0cpeer_address\x18\x04 \x01(\t\x12\x14\n\x0ckeep_learner\x18\x05 \x01(\x08\x12\x0e\n\x06\x66orced\x18\x06 \x01(\x08\x12\x19\n\x11\x66ormer_replica_id\x18\x07 \x01(\t\x12\r\n\x05level\x18\x08 \x01(\r"Y\n\x13\x45ndMembershipChange\x12\x11\n\tchange_id\x18\x01 \x01(\x0c\x12/\n\x03\x65nd\x18\x02 \x01(\x0e\x32".quorepo.internal.v1.MembershipEnd"1\n\x0fSetNodeDraining\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08"\x1b\n\nRaiseLevel\x12\r\n\x05level\x18\x01 \x01(\r"I\n\rBeginTimeline\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\r\n\x05\x63\x61use\x18\x02 \x01(\t\x12\x19\n\x11\x66ormer_cluster_id\x18\x03 \x01(\t"`\n\nRewindTime\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x03\x12\r\n\x05to_ms\x18\x03 \x01(\x03\x12\x12\n\ntrusted_ms\x18\x04 \x01(\x03\x12\x0e\n\x06intact\x18\x05 \x03(\t"\x8a\x01\n\x06Rewind\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x03\x12\r\n\x05to_ms\x18\x03 \x01(\x03\x12\x12\n\ntrusted_ms\x18\x04 \x01(\x03\x12\x11\n\tlog_index\x18\x05 \x01(\x04\x12\x13\n\x0bhas_changes\x18\x06 \x01(\x08\x12\x14\n\x0c\x66orgotten_ms\x18\x07 \x01(\x03"V\n\x0fPurgeRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12,\n\x04part\x18\x02 \x01(\x0e\x32\x1e.quorepo.internal.v1.PurgePart"Q\n\x0c\x45ndRetention\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x11\n\tonly_time\x18\x03 \x01(\x08":\n\x0f\x45mptyTombstones\x12\x16\n\x0erepository_ids\x18\x01 \x03(\t\x12\x0f\n\x07kept_ms\x18\x02 \x01(\x03"G\n\nCutHistory\x12\x11\n\tbefore_ms\x18\x01 \x01(\x03\x12\x0f\n\x07kept_ms\x18\x02 \x01(\x03\x12\x15\n\rfiles_kept_ms\x18\x03 \x01(\x03"\x1d\n\nEnableTier\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c"I\n\x06Stored\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05names\x18\x03 \x03(\x0c\x12\x10\n\x08unneeded\x18\x04 \x03(\x0c"@\n\x07Release\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c\x12\r\n\x05names\x18\x02 \x03(\x0c\x12\x15\n\rfiles_kept_ms\x18\x03 \x01(\x03"\xf2\x05\n\x06Result\x12\x33\n\trejection\x18\x01 \x01(\x0b\x32\x1e.quorepo.internal.v1.RejectionH\x00\x12;\n\nrepository\x18\x02 \x01(\x0b\x32%.quorepo.internal.v1.RepositoryResultH\x00\x12=\n\x0btransaction\x18\x03 \x01(\x0b\x32&.quorepo.internal.v1.TransactionResultH\x00\x12/\n\x04path\x18\x04 \x01(\x0b\x32\x1f.quorepo.internal.v1.PathResultH\x00\x12/\n\x04node\x18\x05 \x01(\x0b\x32\x1f.quorepo.internal.v1.NodeResultH\x00\x12;\n\nmembership\x18\x1e \x01(\x0b\x32%.quorepo.internal.v1.MembershipResultH\x00\x12\x31\n\x05level\x18\x1f \x01(\x0b\x32 .quorepo.internal.v1.LevelResultH\x00\x12\x33\n\x06\x61\x63\x63\x65ss\x18\x32 \x01(\x0b\x32!.quorepo.internal.v1.AccessResultH\x00\x12)\n\x04\x64one\x18< \x01(\x0b\x32\x19.quorepo.internal.v1.DoneH\x00\x12-\n\x03\x63ut\x18= \x01(\x0b\x32\x1e.quorepo.internal.v1.CutResultH\x00\x12\x36\n\x08lfs_lock\x18U \x01(\x0b\x32".quorepo.internal.v1.LfsLockResultH\x00\x12\x39\n\x0cshared_entry\x18? \x01(\x0b\x32!.quorepo.internal.v1.SharedResultH\x00\x12\x30\n\x04tier\x18\x82\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.TierResultH\x00\x12)\n\x05\x61sker\x18\x46 \x01(\x0b\x32\x1a.quorepo.internal.v1.AskerB\x06\n\x04kind".\n\x05\x41sker\x12\r\n\x05\x61\x63tor\x18\x01 \x01(\t\x12\x16\n\x0erequest_digest\x18\x02 \x01(\x0c"\x06\n\x04\x44one"*\n\nTierResult\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05\x66iles\x18\x02 \x01(\x04"<\n\x0cSharedResult\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.quorepo.internal.v1.Result"a\n\rLfsLockResult\x12\x0f\n\x07lock_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x11\n\tlocked_ms\x18\x04 \x01(\x03\x12\x0f\n\x07\x63hanged\x18\x05 \x01(\x08":\n\tCutResult\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x11\n\tbefore_ms\x18\x03 \x01(\x03"R\n\tRejection\x12\x34\n\x06reason\x18\x01 \x01(\x0e\x32$.quorepo.internal.v1.RejectionReason\x12\x0f\n\x07message\x18\x02 \x01(\t"0\n\x08Revision\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ounter\x18\x02 \x01(\x04"\x86\x02\n\x10RepositoryResult\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12/\n\x08revision\x18\x02 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12\x10\n\x08purge_ms\x18\x03 \x01(\x03\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x36\n\x0fsource_revision\x18\x05 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12\x0e\n\x06\x65nd_ms\x18< \x01(\x03\x12\x19\n\x11lfs_files_dropped\x18U \x01(\x04\x12\x19\n\x11lfs_bytes_dropped\x18V \x01(\x04\x12\x0c\n\x04more\x18\x06 \x01(\x08"\x8c\x01\n\tRefResult\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12.\n\x06status\x18\x02 \x01(\x0e\x32\x1e.quorepo.internal.v1.RefStatus\x12\x16\n\x0e\x61\x63tual_old_oid\x18\x03 \x01(\x0c\x12\x18\n\x10\x63onflicting_name\x18\x04 \x01(\x0c\x12\x0f\n\x07refusal\x18\x05 \x01(\t"\x93\x01\n\x11TransactionResult\x12/\n\x08revision\x18\x01 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12,\n\x04refs\x18\x02 \x03(\x0b\x32\x1e.quorepo.internal.v1.RefResult\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x0e\n\x06\x61nswer\x18\x04 \x01(\x0c"Q\n\nPathResult\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08"\x1a\n\nNodeResult\x12\x0c\n\x04name\x18\x01 \x01(\t"\x1c\n\x0bLevelResult\x12\r\n\x05level\x18\x01 \x01(\r"%\n\x10MembershipResult\x12\x11\n\tchange_id\x18\x01 \x01(\x0c"~\n\rConfiguration\x12.\n\x08replicas\x18\x01 \x03(\x0b\x32\x1c.quorepo.internal.v1.Replica\x12\x1b\n\x13removed_replica_ids\x18\x02 \x03(\t\x12\x11\n\tchange_id\x18\x03 \x01(\x0c\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t"x\n\x07Replica\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\r\n\x05votes\x18\x04 \x01(\x08\x12\x14\n\x0cstores_packs\x18\x05 \x01(\x08\x12\x10\n\x08may_lead\x18\x06 \x01(\x08*_\n\x0cObjectFormat\x12\x1d\n\x19OBJECT_FORMAT_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_FORMAT_SHA1\x10\x01\x12\x18\n\x14OBJECT_FORMAT_SHA256\x10\x02*_\n\x0cPackEncoding\x12\x1d\n\x19PACK_ENCODING_UNSPECIFIED\x10\x00\x12\x16\n\x12PACK_ENCODING_FILE\x10\x01\x12\x18\n\x14PACK_ENCODING_INLINE\x10\x02*\xbc\x01\n\x0eMembershipKind\x12\x1f\n\x1bMEMBERSHIP_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13MEMBERSHIP_KIND_ADD\x10\x01\x12\x1b\n\x17MEMBERSHIP_KIND_PROMOTE\x10\x02\x12\x1a\n\x16MEMBERSHIP_KIND_REMOVE\x10\x03\x12\x1b\n\x17MEMBERSHIP_KIND_REPLACE\x10\x04\x12\x1a\n\x16MEMBERSHIP_KIND_DEMOTE\x10\x05*\x81\x01\n\rMembershipEnd\x12\x1e\n\x1aMEMBERSHIP_END_UNSPECIFIED\x10\x00\x12\x19\n\x15MEMBERSHIP_END_CANCEL\x10\x01\x12\x17\n\x13MEMBERSHIP_END_DONE\x10\x02\x12\x1c\n\x18MEMBERSHIP_END_CANCELLED\x10\x03*R\n\tPurgePart\x12\x1a\n\x16PURGE_PART_UNSPECIFIED\x10\x00\x12\x14\n\x10PURGE_PART_FIRST\x10\x01\x12\x13\n\x0fPURGE_PART_NEXT\x10\x02*\xb9\t\n\x0fRejectionReason\x12 \n\x1cREJECTION_REASON_UNSPECIFIED\x10\x00\x12)\n%REJECTION_REASON_REPOSITORY_NOT_FOUND\x10\x01\x12&\n"REJECTION_REASON_REPOSITORY_EXISTS\x10\x02\x12\'\n#REJECTION_REASON_REPOSITORY_DELETED\x10\x03\x12\x1c\n\x18REJECTION_REASON_INVALID\x10\x04\x12\x1d\n\x19REJECTION_REASON_REVERIFY\x10\x05\x12$\n REJECTION_REASON_REQUEST_EXPIRED\x10\x06\x12#\n\x1fREJECTION_REASON_PATH_NOT_FOUND\x10\x07\x12"\n\x1eREJECTION_REASON_OBJECT_FORMAT\x10\x08\x12"\n\x1eREJECTION_REASON_PACKS_CHANGED\x10\t\x12\'\n#REJECTION_REASON_JOIN_TOKEN_UNKNOWN\x10(\x12$\n REJECTION_REASON_JOIN_TOKEN_USED\x10)\x12\'\n#REJECTION_REASON_JOIN_TOKEN_EXPIRED\x10*\x12$\n REJECTION_REASON_JOIN_TOKEN_NODE\x10+\x12*\n&REJECTION_REASON_JOIN_TOKEN_NAME_TAKEN\x10,\x12\x1f\n\x1bREJECTION_REASON_HEAD_STALE\x10\n\x12\x1e\n\x1aREJECTION_REASON_READ_ONLY\x10\x0b\x12 \n\x1cREJECTION_REASON_NOT_DELETED\x10\x0c\x12#\n\x1fREJECTION_REASON_RETENTION_OVER\x10\r\x12 \n\x1cREJECTION_REASON_PATH_EXISTS\x10\x0e\x12\x1e\n\x1aREJECTION_REASON_TOMBSTONE\x10\x0f\x12\x1f\n\x1bREJECTION_REASON_TURN_TAKEN\x10\x10\x12$\n REJECTION_REASON_FOREIGN_REQUEST\x10\x46\x12$\n REJECTION_REASON_MEMBERSHIP_BUSY\x10\x1e\x12#\n\x1fREJECTION_REASON_NODE_NOT_FOUND\x10\x1f\x12\x1a\n\x16REJECTION_REASON_LEVEL\x10!\x12%\n!REJECTION_REASON_CHANGE_NOT_FOUND\x10 \x12%\n!REJECTION_REASON_ACCESS_NOT_FOUND\x10\x32\x12"\n\x1eREJECTION_REASON_ACCESS_EXISTS\x10\x33\x12\x1c\n\x18REJECTION_REASON_NOT_DUE\x10<\x12#\n\x1fREJECTION_REASON_LOCK_NOT_FOUND\x10U\x12\x1f\n\x1bREJECTION_REASON_LOCKS_FULL\x10V\x12 \n\x1bREJECTION_REASON_OTHER_TIER\x10\x82\x01*\xc2\x01\n\tRefStatus\x12\x1a\n\x16REF_STATUS_UNSPECIFIED\x10\x00\x12\x11\n\rREF_STATUS_OK\x10\x01\x12\x14\n\x10REF_STATUS_STALE\x10\x02\x12\x1c\n\x18REF_STATUS_NAME_CONFLICT\x10\x03\x12\x1b\n\x17REF_STATUS_INVALID_NAME\x10\x04\x12\x1d\n\x19REF_STATUS_ATOMIC_ABORTED\x10\x05\x12\x16\n\x12REF_STATUS_REFUSED\x10\x06\x42 Z\x1equorepo/internal/v1;internalv1b\x06proto3'
-)
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dquorepo/internal/v1/log.proto\x12\x13quorepo.internal.v1\x1a quorepo/internal/v1/access.proto\"\xfc\x12\n\x07\x43ommand\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x15\n\rfirst_seen_ms\x18\x03 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x10\n\x08\x61sked_as\x18\x05 \x01(\x0c\x12\r\n\x05level\x18\x06 \x01(\r\x12\x16\n\x0erequest_digest\x18\x07 \x01(\x0c\x12\x13\n\x0b\x61\x63tor_label\x18\x08 \x01(\t\x12\x1e\n\x11\x61\x66ter_large_entry\x18\t \x01(\x04H\x01\x88\x01\x01\x12\x11\n\x08token_id\x18\xc8\x01 \x01(\x0c\x12\x42\n\x11\x63reate_repository\x18\n \x01(\x0b\x32%.quorepo.internal.v1.CreateRepositoryH\x00\x12\x42\n\x11\x64\x65lete_repository\x18\x0b \x01(\x0b\x32%.quorepo.internal.v1.DeleteRepositoryH\x00\x12\x37\n\x0btransaction\x18\x0c \x01(\x0b\x32 .quorepo.internal.v1.TransactionH\x00\x12:\n\rreplace_packs\x18\r \x01(\x0b\x32!.quorepo.internal.v1.ReplacePacksH\x00\x12+\n\x05prune\x18\x0e \x01(\x0b\x32\x1a.quorepo.internal.v1.PruneH\x00\x12\x30\n\x08set_head\x18\x0f \x01(\x0b\x32\x1c.quorepo.internal.v1.SetHeadH\x00\x12\x42\n\x11update_repository\x18\x10 \x01(\x0b\x32%.quorepo.internal.v1.UpdateRepositoryH\x00\x12\x46\n\x13undelete_repository\x18\x11 \x01(\x0b\x32\'.quorepo.internal.v1.UndeleteRepositoryH\x00\x12>\n\x0f\x66ork_repository\x18\x12 \x01(\x0b\x32#.quorepo.internal.v1.ForkRepositoryH\x00\x12>\n\x0f\x62ury_repository\x18\x13 \x01(\x0b\x32#.quorepo.internal.v1.BuryRepositoryH\x00\x12\x38\n\x0creserve_path\x18\x14 \x01(\x0b\x32 .quorepo.internal.v1.ReservePathH\x00\x12\x38\n\x0crelease_path\x18\x15 \x01(\x0b\x32 .quorepo.internal.v1.ReleasePathH\x00\x12:\n\rregister_node\x18\x16 \x01(\x0b\x32!.quorepo.internal.v1.RegisterNodeH\x00\x12;\n\x0e\x61\x64\x64_join_token\x18( \x01(\x0b\x32!.quorepo.internal.v1.AddJoinTokenH\x00\x12;\n\x0euse_join_token\x18) \x01(\x0b\x32!.quorepo.internal.v1.UseJoinTokenH\x00\x12\x41\n\x11revoke_join_token\x18* \x01(\x0b\x32$.quorepo.internal.v1.RevokeJoinTokenH\x00\x12\x36\n\x0brename_path\x18\x17 \x01(\x0b\x32\x1f.quorepo.internal.v1.RenamePathH\x00\x12M\n\x17\x62\x65gin_membership_change\x18\x1e \x01(\x0b\x32*.quorepo.internal.v1.BeginMembershipChangeH\x00\x12I\n\x15\x65nd_membership_change\x18\x1f \x01(\x0b\x32(.quorepo.internal.v1.EndMembershipChangeH\x00\x12\x41\n\x11set_node_draining\x18  \x01(\x0b\x32$.quorepo.internal.v1.SetNodeDrainingH\x00\x12\x36\n\x0braise_level\x18! \x01(\x0b\x32\x1f.quorepo.internal.v1.RaiseLevelH\x00\x12:\n\rchange_access\x18\x32 \x01(\x0b\x32!.quorepo.internal.v1.ChangeAccessH\x00\x12<\n\x0e\x62\x65gin_timeline\x18< \x01(\x0b\x32\".quorepo.internal.v1.BeginTimelineH\x00\x12@\n\x10purge_repository\x18= \x01(\x0b\x32$.quorepo.internal.v1.PurgeRepositoryH\x00\x12\x36\n\x0b\x63ut_history\x18> \x01(\x0b\x32\x1f.quorepo.internal.v1.CutHistoryH\x00\x12\x37\n\x0brewind_time\x18\xaa\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.RewindTimeH\x00\x12\x38\n\x0cshared_entry\x18? \x01(\x0b\x32 .quorepo.internal.v1.SharedEntryH\x00\x12\x39\n\radd_lfs_files\x18P \x01(\x0b\x32 .quorepo.internal.v1.AddLfsFilesH\x00\x12\x39\n\rlock_lfs_path\x18U \x01(\x0b\x32 .quorepo.internal.v1.LockLfsPathH\x00\x12=\n\x0funlock_lfs_path\x18V \x01(\x0b\x32\".quorepo.internal.v1.UnlockLfsPathH\x00\x12.\n\x07set_end\x18Z \x01(\x0b\x32\x1b.quorepo.internal.v1.SetEndH\x00\x12\x37\n\x0b\x65nable_tier\x18\x82\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.EnableTierH\x00\x12.\n\x06stored\x18\x83\x01 \x01(\x0b\x32\x1b.quorepo.internal.v1.StoredH\x00\x12\x30\n\x07release\x18\x84\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.ReleaseH\x00\x12;\n\rend_retention\x18\x8c\x01 \x01(\x0b\x32!.quorepo.internal.v1.EndRetentionH\x00\x12\x41\n\x10\x65mpty_tombstones\x18\xa0\x01 \x01(\x0b\x32$.quorepo.internal.v1.EmptyTombstonesH\x00\x42\x06\n\x04kindB\x14\n\x12_after_large_entry\"\xa2\x01\n\x10\x43reateRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x38\n\robject_format\x18\x02 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x16\n\x0e\x64\x65\x66\x61ult_branch\x18\x03 \x01(\x0c\x12%\n\x03\x65nd\x18< \x01(\x0b\x32\x18.quorepo.internal.v1.End\"&\n\x03\x45nd\x12\r\n\x05in_ms\x18\x01 \x01(\x03\x12\x10\n\x08\x61\x64min_of\x18\x02 \x01(\t\"F\n\x06SetEnd\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12%\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x18.quorepo.internal.v1.End\"l\n\x10\x44\x65leteRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x14\n\x0cretention_ms\x18\x03 \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18< \x01(\x03\x12\r\n\x05\x65vict\x18= \x01(\x08\">\n\x12UndeleteRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x11\n\ttombstone\x18\x02 \x01(\x04\"\'\n\x0e\x42uryRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\"\xba\x01\n\x07SetHead\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\x0c\x12\x14\n\x0c\x64\x65tached_oid\x18\x03 \x01(\x0c\x12\x13\n\x0bprune_epoch\x18\x04 \x01(\x04\x12\x0f\n\x07\x61ny_old\x18\x05 \x01(\x08\x12\x17\n\x0f\x65xpected_branch\x18\x06 \x01(\x0c\x12\x1d\n\x15\x65xpected_detached_oid\x18\x07 \x01(\x0c\x12\x14\n\x0ckeeps_former\x18P \x01(\x08\"y\n\x10UpdateRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x18\n\x0b\x64\x65scription\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x16\n\tread_only\x18\x03 \x01(\x08H\x01\x88\x01\x01\x42\x0e\n\x0c_descriptionB\x0c\n\n_read_only\"\xbe\x01\n\x0e\x46orkRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x11\n\tsource_id\x18\x02 \x01(\t\x12\x1b\n\x0ejudged_counter\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12+\n\x04only\x18\x32 \x01(\x0b\x32\x1d.quorepo.internal.v1.SomeRefs\x12%\n\x03\x65nd\x18< \x01(\x0b\x32\x18.quorepo.internal.v1.EndB\x11\n\x0f_judged_counter\"7\n\x08SomeRefs\x12\r\n\x05globs\x18\x01 \x03(\t\x12\x0e\n\x06hidden\x18\x02 \x03(\x0c\x12\x0c\n\x04head\x18\x03 \x01(\x0c\"\xb9\x03\n\x0bTransaction\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x19\n\x11\x63reate_if_missing\x18\x02 \x01(\x08\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x19\n\x11verified_revision\x18\x04 \x01(\x04\x12\x13\n\x0bprune_epoch\x18\x05 \x01(\x04\x12\x33\n\x0bref_updates\x18\x06 \x03(\x0b\x32\x1e.quorepo.internal.v1.RefUpdate\x12\x0e\n\x06\x61tomic\x18\x07 \x01(\x08\x12\x36\n\x0bpacks_added\x18\x08 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\x12\x14\n\x0cpush_options\x18\t \x03(\t\x12\x0e\n\x06\x61nswer\x18\n \x01(\x0c\x12\x13\n\x0bmust_create\x18\x0b \x01(\x08\x12\x0c\n\x04head\x18\x0c \x01(\x0c\x12\x19\n\x11verified_checksum\x18\r \x01(\x0c\x12-\n\x07landing\x18\x46 \x01(\x0b\x32\x1c.quorepo.internal.v1.Landing\"o\n\x07Landing\x12\x32\n\x07\x63ommits\x18\x01 \x03(\x0b\x32!.quorepo.internal.v1.LandedCommit\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0f\n\x07turn_ms\x18\x03 \x01(\r\x12\x11\n\tovertaken\x18\x04 \x01(\t\"6\n\x0cLandedCommit\x12\x12\n\npushed_oid\x18\x01 \x01(\x0c\x12\x12\n\nlanded_oid\x18\x02 \x01(\x0c\"\x90\x01\n\x0bSharedEntry\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x32\n\x07members\x18\x02 \x03(\x0b\x32!.quorepo.internal.v1.SharedMember\x12\x36\n\x0bpacks_added\x18\x03 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\"O\n\x0cSharedMember\x12-\n\x07\x63ommand\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.Command\x12\x10\n\x08in_packs\x18\x02 \x01(\x08\"f\n\tRefUpdate\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0f\n\x07new_oid\x18\x02 \x01(\x0c\x12\x18\n\x10\x65xpected_old_oid\x18\x03 \x01(\x0c\x12\x0f\n\x07\x61ny_old\x18\x04 \x01(\x08\x12\x0f\n\x07refused\x18\x05 \x01(\x08\"\xf4\x01\n\x0cPackAddition\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x14\n\x0cindex_digest\x18\x02 \x01(\x0c\x12\x12\n\npack_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bindex_bytes\x18\x04 \x01(\x04\x12\x14\n\x0cobject_count\x18\x05 \x01(\x04\x12\x12\n\nthin_bytes\x18\x06 \x01(\x04\x12\x19\n\x11thin_object_count\x18\x07 \x01(\x04\x12\x33\n\x08\x65ncoding\x18\x08 \x01(\x0e\x32!.quorepo.internal.v1.PackEncoding\x12\x0c\n\x04pack\x18\t \x01(\x0c\x12\r\n\x05index\x18\n \x01(\x0c\"\xb7\x01\n\x0cReplacePacks\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x13\n\x0bprune_epoch\x18\x02 \x01(\x04\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x0f\n\x07removed\x18\x04 \x03(\x0c\x12\x30\n\x05\x61\x64\x64\x65\x64\x18\x05 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\"\xf9\x01\n\x05Prune\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x13\n\x0bprune_epoch\x18\x02 \x01(\x04\x12\x38\n\robject_format\x18\x03 \x01(\x0e\x32!.quorepo.internal.v1.ObjectFormat\x12\x15\n\rcomputed_from\x18\x04 \x01(\x04\x12\x1d\n\x15unreachable_before_ms\x18\x05 \x01(\x03\x12\x0f\n\x07removed\x18\x06 \x03(\x0c\x12\x30\n\x05\x61\x64\x64\x65\x64\x18\x07 \x03(\x0b\x32!.quorepo.internal.v1.PackAddition\x12\x11\n\tlfs_files\x18U \x03(\x0c\"Q\n\x0b\x41\x64\x64LfsFiles\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12+\n\x05\x66iles\x18\x02 \x03(\x0b\x32\x1c.quorepo.internal.v1.LfsFile\"$\n\x07LfsFile\x12\x0b\n\x03oid\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\"K\n\x0bLockLfsPath\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\"m\n\rUnlockLfsPath\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\"T\n\x0bReservePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\x12\x11\n\ttombstone\x18\x04 \x01(\x04\"E\n\x0bReleasePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\x11\n\ttombstone\x18\x03 \x01(\x04\"k\n\nRenamePath\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x10\n\x08new_path\x18\x02 \x01(\t\x12\x15\n\rrepository_id\x18\x03 \x01(\t\x12\x11\n\ttombstone\x18\x04 \x01(\x04\x12\x13\n\x0b\x61\x66ter_index\x18\x05 \x01(\x04\"\x94\x01\n\x0cRegisterNode\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nreplica_id\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x10\n\x08http_url\x18\x04 \x01(\t\x12\x14\n\x0cgrpc_address\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x13\n\x0bmetrics_url\x18\x07 \x01(\t\"\\\n\x0c\x41\x64\x64JoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x14\n\x0ckeep_learner\x18\x04 \x01(\x08\"q\n\x0cUseJoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x12\n\nkey_digest\x18\x04 \x01(\x0c\x12\x15\n\rname_is_taken\x18\x05 \x01(\x08\"\'\n\x0fRevokeJoinToken\x12\x14\n\x0ctoken_digest\x18\x01 \x01(\x0c\"\xd2\x01\n\x15\x42\x65ginMembershipChange\x12\x31\n\x04kind\x18\x01 \x01(\x0e\x32#.quorepo.internal.v1.MembershipKind\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x12\n\nreplica_id\x18\x03 \x01(\t\x12\x14\n\x0cpeer_address\x18\x04 \x01(\t\x12\x14\n\x0ckeep_learner\x18\x05 \x01(\x08\x12\x0e\n\x06\x66orced\x18\x06 \x01(\x08\x12\x19\n\x11\x66ormer_replica_id\x18\x07 \x01(\t\x12\r\n\x05level\x18\x08 \x01(\r\"Y\n\x13\x45ndMembershipChange\x12\x11\n\tchange_id\x18\x01 \x01(\x0c\x12/\n\x03\x65nd\x18\x02 \x01(\x0e\x32\".quorepo.internal.v1.MembershipEnd\"1\n\x0fSetNodeDraining\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x10\n\x08\x64raining\x18\x02 \x01(\x08\"\x1b\n\nRaiseLevel\x12\r\n\x05level\x18\x01 \x01(\r\"I\n\rBeginTimeline\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\r\n\x05\x63\x61use\x18\x02 \x01(\t\x12\x19\n\x11\x66ormer_cluster_id\x18\x03 \x01(\t\"`\n\nRewindTime\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x03\x12\r\n\x05to_ms\x18\x03 \x01(\x03\x12\x12\n\ntrusted_ms\x18\x04 \x01(\x03\x12\x0e\n\x06intact\x18\x05 \x03(\t\"\x8a\x01\n\x06Rewind\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x03\x12\r\n\x05to_ms\x18\x03 \x01(\x03\x12\x12\n\ntrusted_ms\x18\x04 \x01(\x03\x12\x11\n\tlog_index\x18\x05 \x01(\x04\x12\x13\n\x0bhas_changes\x18\x06 \x01(\x08\x12\x14\n\x0c\x66orgotten_ms\x18\x07 \x01(\x03\"V\n\x0fPurgeRepository\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12,\n\x04part\x18\x02 \x01(\x0e\x32\x1e.quorepo.internal.v1.PurgePart\"Q\n\x0c\x45ndRetention\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12\x17\n\x0frepository_path\x18\x02 \x01(\t\x12\x11\n\tonly_time\x18\x03 \x01(\x08\":\n\x0f\x45mptyTombstones\x12\x16\n\x0erepository_ids\x18\x01 \x03(\t\x12\x0f\n\x07kept_ms\x18\x02 \x01(\x03\"G\n\nCutHistory\x12\x11\n\tbefore_ms\x18\x01 \x01(\x03\x12\x0f\n\x07kept_ms\x18\x02 \x01(\x03\x12\x15\n\rfiles_kept_ms\x18\x03 \x01(\x03\"\x1d\n\nEnableTier\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c\"I\n\x06Stored\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05names\x18\x03 \x03(\x0c\x12\x10\n\x08unneeded\x18\x04 \x03(\x0c\"@\n\x07Release\x12\x0f\n\x07tier_id\x18\x01 \x01(\x0c\x12\r\n\x05names\x18\x02 \x03(\x0c\x12\x15\n\rfiles_kept_ms\x18\x03 \x01(\x03\"\xf2\x05\n\x06Result\x12\x33\n\trejection\x18\x01 \x01(\x0b\x32\x1e.quorepo.internal.v1.RejectionH\x00\x12;\n\nrepository\x18\x02 \x01(\x0b\x32%.quorepo.internal.v1.RepositoryResultH\x00\x12=\n\x0btransaction\x18\x03 \x01(\x0b\x32&.quorepo.internal.v1.TransactionResultH\x00\x12/\n\x04path\x18\x04 \x01(\x0b\x32\x1f.quorepo.internal.v1.PathResultH\x00\x12/\n\x04node\x18\x05 \x01(\x0b\x32\x1f.quorepo.internal.v1.NodeResultH\x00\x12;\n\nmembership\x18\x1e \x01(\x0b\x32%.quorepo.internal.v1.MembershipResultH\x00\x12\x31\n\x05level\x18\x1f \x01(\x0b\x32 .quorepo.internal.v1.LevelResultH\x00\x12\x33\n\x06\x61\x63\x63\x65ss\x18\x32 \x01(\x0b\x32!.quorepo.internal.v1.AccessResultH\x00\x12)\n\x04\x64one\x18< \x01(\x0b\x32\x19.quorepo.internal.v1.DoneH\x00\x12-\n\x03\x63ut\x18= \x01(\x0b\x32\x1e.quorepo.internal.v1.CutResultH\x00\x12\x36\n\x08lfs_lock\x18U \x01(\x0b\x32\".quorepo.internal.v1.LfsLockResultH\x00\x12\x39\n\x0cshared_entry\x18? \x01(\x0b\x32!.quorepo.internal.v1.SharedResultH\x00\x12\x30\n\x04tier\x18\x82\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.TierResultH\x00\x12)\n\x05\x61sker\x18\x46 \x01(\x0b\x32\x1a.quorepo.internal.v1.AskerB\x06\n\x04kind\".\n\x05\x41sker\x12\r\n\x05\x61\x63tor\x18\x01 \x01(\t\x12\x16\n\x0erequest_digest\x18\x02 \x01(\x0c\"\x06\n\x04\x44one\"*\n\nTierResult\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\"<\n\x0cSharedResult\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.quorepo.internal.v1.Result\"a\n\rLfsLockResult\x12\x0f\n\x07lock_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12\x11\n\tlocked_ms\x18\x04 \x01(\x03\x12\x0f\n\x07\x63hanged\x18\x05 \x01(\x08\":\n\tCutResult\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\x11\n\tbefore_ms\x18\x03 \x01(\x03\"R\n\tRejection\x12\x34\n\x06reason\x18\x01 \x01(\x0e\x32$.quorepo.internal.v1.RejectionReason\x12\x0f\n\x07message\x18\x02 \x01(\t\"0\n\x08Revision\x12\x13\n\x0bincarnation\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ounter\x18\x02 \x01(\x04\"\x86\x02\n\x10RepositoryResult\x12\x15\n\rrepository_id\x18\x01 \x01(\t\x12/\n\x08revision\x18\x02 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12\x10\n\x08purge_ms\x18\x03 \x01(\x03\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x36\n\x0fsource_revision\x18\x05 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12\x0e\n\x06\x65nd_ms\x18< \x01(\x03\x12\x19\n\x11lfs_files_dropped\x18U \x01(\x04\x12\x19\n\x11lfs_bytes_dropped\x18V \x01(\x04\x12\x0c\n\x04more\x18\x06 \x01(\x08\"\x8c\x01\n\tRefResult\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12.\n\x06status\x18\x02 \x01(\x0e\x32\x1e.quorepo.internal.v1.RefStatus\x12\x16\n\x0e\x61\x63tual_old_oid\x18\x03 \x01(\x0c\x12\x18\n\x10\x63onflicting_name\x18\x04 \x01(\x0c\x12\x0f\n\x07refusal\x18\x05 \x01(\t\"\x93\x01\n\x11TransactionResult\x12/\n\x08revision\x18\x01 \x01(\x0b\x32\x1d.quorepo.internal.v1.Revision\x12,\n\x04refs\x18\x02 \x03(\x0b\x32\x1e.quorepo.internal.v1.RefResult\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x0e\n\x06\x61nswer\x18\x04 \x01(\x0c\"Q\n\nPathResult\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x15\n\rrepository_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\"\x1a\n\nNodeResult\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x1c\n\x0bLevelResult\x12\r\n\x05level\x18\x01 \x01(\r\"%\n\x10MembershipResult\x12\x11\n\tchange_id\x18\x01 \x01(\x0c\"~\n\rConfiguration\x12.\n\x08replicas\x18\x01 \x03(\x0b\x32\x1c.quorepo.internal.v1.Replica\x12\x1b\n\x13removed_replica_ids\x18\x02 \x03(\t\x12\x11\n\tchange_id\x18\x03 \x01(\x0c\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\"x\n\x07Replica\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\r\n\x05votes\x18\x04 \x01(\x08\x12\x14\n\x0cstores_packs\x18\x05 \x01(\x08\x12\x10\n\x08may_lead\x18\x06 \x01(\x08*_\n\x0cObjectFormat\x12\x1d\n\x19OBJECT_FORMAT_UNSPECIFIED\x10\x00\x12\x16\n\x12OBJECT_FORMAT_SHA1\x10\x01\x12\x18\n\x14OBJECT_FORMAT_SHA256\x10\x02*_\n\x0cPackEncoding\x12\x1d\n\x19PACK_ENCODING_UNSPECIFIED\x10\x00\x12\x16\n\x12PACK_ENCODING_FILE\x10\x01\x12\x18\n\x14PACK_ENCODING_INLINE\x10\x02*\xbc\x01\n\x0eMembershipKind\x12\x1f\n\x1bMEMBERSHIP_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13MEMBERSHIP_KIND_ADD\x10\x01\x12\x1b\n\x17MEMBERSHIP_KIND_PROMOTE\x10\x02\x12\x1a\n\x16MEMBERSHIP_KIND_REMOVE\x10\x03\x12\x1b\n\x17MEMBERSHIP_KIND_REPLACE\x10\x04\x12\x1a\n\x16MEMBERSHIP_KIND_DEMOTE\x10\x05*\x81\x01\n\rMembershipEnd\x12\x1e\n\x1aMEMBERSHIP_END_UNSPECIFIED\x10\x00\x12\x19\n\x15MEMBERSHIP_END_CANCEL\x10\x01\x12\x17\n\x13MEMBERSHIP_END_DONE\x10\x02\x12\x1c\n\x18MEMBERSHIP_END_CANCELLED\x10\x03*R\n\tPurgePart\x12\x1a\n\x16PURGE_PART_UNSPECIFIED\x10\x00\x12\x14\n\x10PURGE_PART_FIRST\x10\x01\x12\x13\n\x0fPURGE_PART_NEXT\x10\x02*\xb9\t\n\x0fRejectionReason\x12 \n\x1cREJECTION_REASON_UNSPECIFIED\x10\x00\x12)\n%REJECTION_REASON_REPOSITORY_NOT_FOUND\x10\x01\x12&\n\"REJECTION_REASON_REPOSITORY_EXISTS\x10\x02\x12\'\n#REJECTION_REASON_REPOSITORY_DELETED\x10\x03\x12\x1c\n\x18REJECTION_REASON_INVALID\x10\x04\x12\x1d\n\x19REJECTION_REASON_REVERIFY\x10\x05\x12$\n REJECTION_REASON_REQUEST_EXPIRED\x10\x06\x12#\n\x1fREJECTION_REASON_PATH_NOT_FOUND\x10\x07\x12\"\n\x1eREJECTION_REASON_OBJECT_FORMAT\x10\x08\x12\"\n\x1eREJECTION_REASON_PACKS_CHANGED\x10\t\x12\'\n#REJECTION_REASON_JOIN_TOKEN_UNKNOWN\x10(\x12$\n REJECTION_REASON_JOIN_TOKEN_USED\x10)\x12\'\n#REJECTION_REASON_JOIN_TOKEN_EXPIRED\x10*\x12$\n REJECTION_REASON_JOIN_TOKEN_NODE\x10+\x12*\n&REJECTION_REASON_JOIN_TOKEN_NAME_TAKEN\x10,\x12\x1f\n\x1bREJECTION_REASON_HEAD_STALE\x10\n\x12\x1e\n\x1aREJECTION_REASON_READ_ONLY\x10\x0b\x12 \n\x1cREJECTION_REASON_NOT_DELETED\x10\x0c\x12#\n\x1fREJECTION_REASON_RETENTION_OVER\x10\r\x12 \n\x1cREJECTION_REASON_PATH_EXISTS\x10\x0e\x12\x1e\n\x1aREJECTION_REASON_TOMBSTONE\x10\x0f\x12\x1f\n\x1bREJECTION_REASON_TURN_TAKEN\x10\x10\x12$\n REJECTION_REASON_FOREIGN_REQUEST\x10\x46\x12$\n REJECTION_REASON_MEMBERSHIP_BUSY\x10\x1e\x12#\n\x1fREJECTION_REASON_NODE_NOT_FOUND\x10\x1f\x12\x1a\n\x16REJECTION_REASON_LEVEL\x10!\x12%\n!REJECTION_REASON_CHANGE_NOT_FOUND\x10 \x12%\n!REJECTION_REASON_ACCESS_NOT_FOUND\x10\x32\x12\"\n\x1eREJECTION_REASON_ACCESS_EXISTS\x10\x33\x12\x1c\n\x18REJECTION_REASON_NOT_DUE\x10<\x12#\n\x1fREJECTION_REASON_LOCK_NOT_FOUND\x10U\x12\x1f\n\x1bREJECTION_REASON_LOCKS_FULL\x10V\x12 \n\x1bREJECTION_REASON_OTHER_TIER\x10\x82\x01*\xc2\x01\n\tRefStatus\x12\x1a\n\x16REF_STATUS_UNSPECIFIED\x10\x00\x12\x11\n\rREF_STATUS_OK\x10\x01\x12\x14\n\x10REF_STATUS_STALE\x10\x02\x12\x1c\n\x18REF_STATUS_NAME_CONFLICT\x10\x03\x12\x1b\n\x17REF_STATUS_INVALID_NAME\x10\x04\x12\x1d\n\x19REF_STATUS_ATOMIC_ABORTED\x10\x05\x12\x16\n\x12REF_STATUS_REFUSED\x10\x06\x42 Z\x1equorepo/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "quorepo.internal.v1.log_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.internal.v1.log_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals["DESCRIPTOR"]._serialized_options = b"Z\036quorepo/internal/v1;internalv1"
-    _globals["_OBJECTFORMAT"]._serialized_start = 9553
-    _globals["_OBJECTFORMAT"]._serialized_end = 9648
-    _globals["_PACKENCODING"]._serialized_start = 9650
-    _globals["_PACKENCODING"]._serialized_end = 9745
-    _globals["_MEMBERSHIPKIND"]._serialized_start = 9748
-    _globals["_MEMBERSHIPKIND"]._serialized_end = 9936
-    _globals["_MEMBERSHIPEND"]._serialized_start = 9939
-    _globals["_MEMBERSHIPEND"]._serialized_end = 10068
-    _globals["_PURGEPART"]._serialized_start = 10070
-    _globals["_PURGEPART"]._serialized_end = 10152
-    _globals["_REJECTIONREASON"]._serialized_start = 10155
-    _globals["_REJECTIONREASON"]._serialized_end = 11364
-    _globals["_REFSTATUS"]._serialized_start = 11367
-    _globals["_REFSTATUS"]._serialized_end = 11561
-    _globals["_COMMAND"]._serialized_start = 89
-    _globals["_COMMAND"]._serialized_end = 2517
-    _globals["_CREATEREPOSITORY"]._serialized_start = 2520
-    _globals["_CREATEREPOSITORY"]._serialized_end = 2682
-    _globals["_END"]._serialized_start = 2684
-    _globals["_END"]._serialized_end = 2722
-    _globals["_SETEND"]._serialized_start = 2724
-    _globals["_SETEND"]._serialized_end = 2794
-    _globals["_DELETEREPOSITORY"]._serialized_start = 2796
-    _globals["_DELETEREPOSITORY"]._serialized_end = 2904
-    _globals["_UNDELETEREPOSITORY"]._serialized_start = 2906
-    _globals["_UNDELETEREPOSITORY"]._serialized_end = 2968
-    _globals["_BURYREPOSITORY"]._serialized_start = 2970
-    _globals["_BURYREPOSITORY"]._serialized_end = 3009
-    _globals["_SETHEAD"]._serialized_start = 3012
-    _globals["_SETHEAD"]._serialized_end = 3198
-    _globals["_UPDATEREPOSITORY"]._serialized_start = 3200
-    _globals["_UPDATEREPOSITORY"]._serialized_end = 3321
-    _globals["_FORKREPOSITORY"]._serialized_start = 3324
-    _globals["_FORKREPOSITORY"]._serialized_end = 3514
-    _globals["_SOMEREFS"]._serialized_start = 3516
-    _globals["_SOMEREFS"]._serialized_end = 3571
-    _globals["_TRANSACTION"]._serialized_start = 3574
-    _globals["_TRANSACTION"]._serialized_end = 4015
-    _globals["_LANDING"]._serialized_start = 4017
-    _globals["_LANDING"]._serialized_end = 4128
-    _globals["_LANDEDCOMMIT"]._serialized_start = 4130
-    _globals["_LANDEDCOMMIT"]._serialized_end = 4184
-    _globals["_SHAREDENTRY"]._serialized_start = 4187
-    _globals["_SHAREDENTRY"]._serialized_end = 4331
-    _globals["_SHAREDMEMBER"]._serialized_start = 4333
-    _globals["_SHAREDMEMBER"]._serialized_end = 4412
-    _globals["_REFUPDATE"]._serialized_start = 4414
-    _globals["_REFUPDATE"]._serialized_end = 4516
-    _globals["_PACKADDITION"]._serialized_start = 4519
-    _globals["_PACKADDITION"]._serialized_end = 4763
-    _globals["_REPLACEPACKS"]._serialized_start = 4766
-    _globals["_REPLACEPACKS"]._serialized_end = 4949
-    _globals["_PRUNE"]._serialized_start = 4952
-    _globals["_PRUNE"]._serialized_end = 5201
-    _globals["_ADDLFSFILES"]._serialized_start = 5203
-    _globals["_ADDLFSFILES"]._serialized_end = 5284
-    _globals["_LFSFILE"]._serialized_start = 5286
-    _globals["_LFSFILE"]._serialized_end = 5322
-    _globals["_LOCKLFSPATH"]._serialized_start = 5324
-    _globals["_LOCKLFSPATH"]._serialized_end = 5399
-    _globals["_UNLOCKLFSPATH"]._serialized_start = 5401
-    _globals["_UNLOCKLFSPATH"]._serialized_end = 5510
-    _globals["_RESERVEPATH"]._serialized_start = 5512
-    _globals["_RESERVEPATH"]._serialized_end = 5596
-    _globals["_RELEASEPATH"]._serialized_start = 5598
-    _globals["_RELEASEPATH"]._serialized_end = 5667
-    _globals["_RENAMEPATH"]._serialized_start = 5669
-    _globals["_RENAMEPATH"]._serialized_end = 5776
-    _globals["_REGISTERNODE"]._serialized_start = 5779
-    _globals["_REGISTERNODE"]._serialized_end = 5927
-    _globals["_ADDJOINTOKEN"]._serialized_start = 5929
-    _globals["_ADDJOINTOKEN"]._serialized_end = 6021
-    _globals["_USEJOINTOKEN"]._serialized_start = 6023
-    _globals["_USEJOINTOKEN"]._serialized_end = 6136
-    _globals["_REVOKEJOINTOKEN"]._serialized_start = 6138
-    _globals["_REVOKEJOINTOKEN"]._serialized_end = 6177
-    _globals["_BEGINMEMBERSHIPCHANGE"]._serialized_start = 6180
-    _globals["_BEGINMEMBERSHIPCHANGE"]._serialized_end = 6390
-    _globals["_ENDMEMBERSHIPCHANGE"]._serialized_start = 6392
-    _globals["_ENDMEMBERSHIPCHANGE"]._serialized_end = 6481
-    _globals["_SETNODEDRAINING"]._serialized_start = 6483
-    _globals["_SETNODEDRAINING"]._serialized_end = 6532
-    _globals["_RAISELEVEL"]._serialized_start = 6534
-    _globals["_RAISELEVEL"]._serialized_end = 6561
-    _globals["_BEGINTIMELINE"]._serialized_start = 6563
-    _globals["_BEGINTIMELINE"]._serialized_end = 6636
-    _globals["_REWINDTIME"]._serialized_start = 6638
-    _globals["_REWINDTIME"]._serialized_end = 6734
-    _globals["_REWIND"]._serialized_start = 6737
-    _globals["_REWIND"]._serialized_end = 6875
-    _globals["_PURGEREPOSITORY"]._serialized_start = 6877
-    _globals["_PURGEREPOSITORY"]._serialized_end = 6963
-    _globals["_ENDRETENTION"]._serialized_start = 6965
-    _globals["_ENDRETENTION"]._serialized_end = 7046
-    _globals["_EMPTYTOMBSTONES"]._serialized_start = 7048
-    _globals["_EMPTYTOMBSTONES"]._serialized_end = 7106
-    _globals["_CUTHISTORY"]._serialized_start = 7108
-    _globals["_CUTHISTORY"]._serialized_end = 7179
-    _globals["_ENABLETIER"]._serialized_start = 7181
-    _globals["_ENABLETIER"]._serialized_end = 7210
-    _globals["_STORED"]._serialized_start = 7212
-    _globals["_STORED"]._serialized_end = 7285
-    _globals["_RELEASE"]._serialized_start = 7287
-    _globals["_RELEASE"]._serialized_end = 7351
-    _globals["_RESULT"]._serialized_start = 7354
-    _globals["_RESULT"]._serialized_end = 8108
-    _globals["_ASKER"]._serialized_start = 8110
-    _globals["_ASKER"]._serialized_end = 8156
-    _globals["_DONE"]._serialized_start = 8158
-    _globals["_DONE"]._serialized_end = 8164
-    _globals["_TIERRESULT"]._serialized_start = 8166
-    _globals["_TIERRESULT"]._serialized_end = 8208
-    _globals["_SHAREDRESULT"]._serialized_start = 8210
-    _globals["_SHAREDRESULT"]._serialized_end = 8270
-    _globals["_LFSLOCKRESULT"]._serialized_start = 8272
-    _globals["_LFSLOCKRESULT"]._serialized_end = 8369
-    _globals["_CUTRESULT"]._serialized_start = 8371
-    _globals["_CUTRESULT"]._serialized_end = 8429
-    _globals["_REJECTION"]._serialized_start = 8431
-    _globals["_REJECTION"]._serialized_end = 8513
-    _globals["_REVISION"]._serialized_start = 8515
-    _globals["_REVISION"]._serialized_end = 8563
-    _globals["_REPOSITORYRESULT"]._serialized_start = 8566
-    _globals["_REPOSITORYRESULT"]._serialized_end = 8828
-    _globals["_REFRESULT"]._serialized_start = 8831
-    _globals["_REFRESULT"]._serialized_end = 8971
-    _globals["_TRANSACTIONRESULT"]._serialized_start = 8974
-    _globals["_TRANSACTIONRESULT"]._serialized_end = 9121
-    _globals["_PATHRESULT"]._serialized_start = 9123
-    _globals["_PATHRESULT"]._serialized_end = 9204
-    _globals["_NODERESULT"]._serialized_start = 9206
-    _globals["_NODERESULT"]._serialized_end = 9232
-    _globals["_LEVELRESULT"]._serialized_start = 9234
-    _globals["_LEVELRESULT"]._serialized_end = 9262
-    _globals["_MEMBERSHIPRESULT"]._serialized_start = 9264
-    _globals["_MEMBERSHIPRESULT"]._serialized_end = 9301
-    _globals["_CONFIGURATION"]._serialized_start = 9303
-    _globals["_CONFIGURATION"]._serialized_end = 9429
-    _globals["_REPLICA"]._serialized_start = 9431
-    _globals["_REPLICA"]._serialized_end = 9551
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\036quorepo/internal/v1;internalv1'
+  _globals['_OBJECTFORMAT']._serialized_start=9553
+  _globals['_OBJECTFORMAT']._serialized_end=9648
+  _globals['_PACKENCODING']._serialized_start=9650
+  _globals['_PACKENCODING']._serialized_end=9745
+  _globals['_MEMBERSHIPKIND']._serialized_start=9748
+  _globals['_MEMBERSHIPKIND']._serialized_end=9936
+  _globals['_MEMBERSHIPEND']._serialized_start=9939
+  _globals['_MEMBERSHIPEND']._serialized_end=10068
+  _globals['_PURGEPART']._serialized_start=10070
+  _globals['_PURGEPART']._serialized_end=10152
+  _globals['_REJECTIONREASON']._serialized_start=10155
+  _globals['_REJECTIONREASON']._serialized_end=11364
+  _globals['_REFSTATUS']._serialized_start=11367
+  _globals['_REFSTATUS']._serialized_end=11561
+  _globals['_COMMAND']._serialized_start=89
+  _globals['_COMMAND']._serialized_end=2517
+  _globals['_CREATEREPOSITORY']._serialized_start=2520
+  _globals['_CREATEREPOSITORY']._serialized_end=2682
+  _globals['_END']._serialized_start=2684
+  _globals['_END']._serialized_end=2722
+  _globals['_SETEND']._serialized_start=2724
+  _globals['_SETEND']._serialized_end=2794
+  _globals['_DELETEREPOSITORY']._serialized_start=2796
+  _globals['_DELETEREPOSITORY']._serialized_end=2904
+  _globals['_UNDELETEREPOSITORY']._serialized_start=2906
+  _globals['_UNDELETEREPOSITORY']._serialized_end=2968
+  _globals['_BURYREPOSITORY']._serialized_start=2970
+  _globals['_BURYREPOSITORY']._serialized_end=3009
+  _globals['_SETHEAD']._serialized_start=3012
+  _globals['_SETHEAD']._serialized_end=3198
+  _globals['_UPDATEREPOSITORY']._serialized_start=3200
+  _globals['_UPDATEREPOSITORY']._serialized_end=3321
+  _globals['_FORKREPOSITORY']._serialized_start=3324
+  _globals['_FORKREPOSITORY']._serialized_end=3514
+  _globals['_SOMEREFS']._serialized_start=3516
+  _globals['_SOMEREFS']._serialized_end=3571
+  _globals['_TRANSACTION']._serialized_start=3574
+  _globals['_TRANSACTION']._serialized_end=4015
+  _globals['_LANDING']._serialized_start=4017
+  _globals['_LANDING']._serialized_end=4128
+  _globals['_LANDEDCOMMIT']._serialized_start=4130
+  _globals['_LANDEDCOMMIT']._serialized_end=4184
+  _globals['_SHAREDENTRY']._serialized_start=4187
+  _globals['_SHAREDENTRY']._serialized_end=4331
+  _globals['_SHAREDMEMBER']._serialized_start=4333
+  _globals['_SHAREDMEMBER']._serialized_end=4412
+  _globals['_REFUPDATE']._serialized_start=4414
+  _globals['_REFUPDATE']._serialized_end=4516
+  _globals['_PACKADDITION']._serialized_start=4519
+  _globals['_PACKADDITION']._serialized_end=4763
+  _globals['_REPLACEPACKS']._serialized_start=4766
+  _globals['_REPLACEPACKS']._serialized_end=4949
+  _globals['_PRUNE']._serialized_start=4952
+  _globals['_PRUNE']._serialized_end=5201
+  _globals['_ADDLFSFILES']._serialized_start=5203
+  _globals['_ADDLFSFILES']._serialized_end=5284
+  _globals['_LFSFILE']._serialized_start=5286
+  _globals['_LFSFILE']._serialized_end=5322
+  _globals['_LOCKLFSPATH']._serialized_start=5324
+  _globals['_LOCKLFSPATH']._serialized_end=5399
+  _globals['_UNLOCKLFSPATH']._serialized_start=5401
+  _globals['_UNLOCKLFSPATH']._serialized_end=5510
+  _globals['_RESERVEPATH']._serialized_start=5512
+  _globals['_RESERVEPATH']._serialized_end=5596
+  _globals['_RELEASEPATH']._serialized_start=5598
+  _globals['_RELEASEPATH']._serialized_end=5667
+  _globals['_RENAMEPATH']._serialized_start=5669
+  _globals['_RENAMEPATH']._serialized_end=5776
+  _globals['_REGISTERNODE']._serialized_start=5779
+  _globals['_REGISTERNODE']._serialized_end=5927
+  _globals['_ADDJOINTOKEN']._serialized_start=5929
+  _globals['_ADDJOINTOKEN']._serialized_end=6021
+  _globals['_USEJOINTOKEN']._serialized_start=6023
+  _globals['_USEJOINTOKEN']._serialized_end=6136
+  _globals['_REVOKEJOINTOKEN']._serialized_start=6138
+  _globals['_REVOKEJOINTOKEN']._serialized_end=6177
+  _globals['_BEGINMEMBERSHIPCHANGE']._serialized_start=6180
+  _globals['_BEGINMEMBERSHIPCHANGE']._serialized_end=6390
+  _globals['_ENDMEMBERSHIPCHANGE']._serialized_start=6392
+  _globals['_ENDMEMBERSHIPCHANGE']._serialized_end=6481
+  _globals['_SETNODEDRAINING']._serialized_start=6483
+  _globals['_SETNODEDRAINING']._serialized_end=6532
+  _globals['_RAISELEVEL']._serialized_start=6534
+  _globals['_RAISELEVEL']._serialized_end=6561
+  _globals['_BEGINTIMELINE']._serialized_start=6563
+  _globals['_BEGINTIMELINE']._serialized_end=6636
+  _globals['_REWINDTIME']._serialized_start=6638
+  _globals['_REWINDTIME']._serialized_end=6734
+  _globals['_REWIND']._serialized_start=6737
+  _globals['_REWIND']._serialized_end=6875
+  _globals['_PURGEREPOSITORY']._serialized_start=6877
+  _globals['_PURGEREPOSITORY']._serialized_end=6963
+  _globals['_ENDRETENTION']._serialized_start=6965
+  _globals['_ENDRETENTION']._serialized_end=7046
+  _globals['_EMPTYTOMBSTONES']._serialized_start=7048
+  _globals['_EMPTYTOMBSTONES']._serialized_end=7106
+  _globals['_CUTHISTORY']._serialized_start=7108
+  _globals['_CUTHISTORY']._serialized_end=7179
+  _globals['_ENABLETIER']._serialized_start=7181
+  _globals['_ENABLETIER']._serialized_end=7210
+  _globals['_STORED']._serialized_start=7212
+  _globals['_STORED']._serialized_end=7285
+  _globals['_RELEASE']._serialized_start=7287
+  _globals['_RELEASE']._serialized_end=7351
+  _globals['_RESULT']._serialized_start=7354
+  _globals['_RESULT']._serialized_end=8108
+  _globals['_ASKER']._serialized_start=8110
+  _globals['_ASKER']._serialized_end=8156
+  _globals['_DONE']._serialized_start=8158
+  _globals['_DONE']._serialized_end=8164
+  _globals['_TIERRESULT']._serialized_start=8166
+  _globals['_TIERRESULT']._serialized_end=8208
+  _globals['_SHAREDRESULT']._serialized_start=8210
+  _globals['_SHAREDRESULT']._serialized_end=8270
+  _globals['_LFSLOCKRESULT']._serialized_start=8272
+  _globals['_LFSLOCKRESULT']._serialized_end=8369
+  _globals['_CUTRESULT']._serialized_start=8371
+  _globals['_CUTRESULT']._serialized_end=8429
+  _globals['_REJECTION']._serialized_start=8431
+  _globals['_REJECTION']._serialized_end=8513
+  _globals['_REVISION']._serialized_start=8515
+  _globals['_REVISION']._serialized_end=8563
+  _globals['_REPOSITORYRESULT']._serialized_start=8566
+  _globals['_REPOSITORYRESULT']._serialized_end=8828
+  _globals['_REFRESULT']._serialized_start=8831
+  _globals['_REFRESULT']._serialized_end=8971
+  _globals['_TRANSACTIONRESULT']._serialized_start=8974
+  _globals['_TRANSACTIONRESULT']._serialized_end=9121
+  _globals['_PATHRESULT']._serialized_start=9123
+  _globals['_PATHRESULT']._serialized_end=9204
+  _globals['_NODERESULT']._serialized_start=9206
+  _globals['_NODERESULT']._serialized_end=9232
+  _globals['_LEVELRESULT']._serialized_start=9234
+  _globals['_LEVELRESULT']._serialized_end=9262
+  _globals['_MEMBERSHIPRESULT']._serialized_start=9264
+  _globals['_MEMBERSHIPRESULT']._serialized_end=9301
+  _globals['_CONFIGURATION']._serialized_start=9303
+  _globals['_CONFIGURATION']._serialized_end=9429
+  _globals['_REPLICA']._serialized_start=9431
+  _globals['_REPLICA']._serialized_end=9551
 # @@protoc_insertion_point(module_scope)

@@ -36,6 +36,7 @@ from quorepo.rpc.edge.health.procedures import leave_old_cluster
 from quorepo.rpc.edge.health.services import CUT_OFF, LEVEL_TOO_LOW, Service, service_of
 from quorepo.rpc.edge.health.setting_problems import (
     access_problems,
+    pending_restarts,
     setting_problems,
     ssh_algorithm_problems,
 )
@@ -151,6 +152,7 @@ def _problems(
         *map(Problem.of, status.tier.problems),
         *_of_mirrors(status),
         *setting_problems(members),
+        *pending_restarts([node for node in members if node.reachable]),
         *ssh_algorithm_problems(members),
         *access_problems([node for node in members if node.reachable]),
     ]

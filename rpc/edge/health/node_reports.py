@@ -20,7 +20,7 @@ from quorepo.rpc.edge.access.issuer_keys import IssuerKeys
 from quorepo.rpc.edge.access.owners import Owners
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.background import BackgroundJob, JobRunner
-from quorepo.rpc.edge.config_watch import FsckRules
+from quorepo.rpc.edge.config_watch import ConfigWatch, FsckRules
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.setting_problems import OFFERED_HOST_KEYS
 from quorepo.rpc.edge.health.url_probe import UrlProbe
@@ -78,6 +78,7 @@ class NodeReports:
         self._shares_host_keys = config.ssh.host_key_file is None  # that key may differ by design
         self._ssh_algorithms_digest = b""
         self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
+        self.config_watch: ConfigWatch | None = None  # once the edge follows its file
         self.has_served = False  # the level rises only after all nodes have
         self.read_failure = ""
         self.is_dns_stalled = False
@@ -195,6 +196,7 @@ class NodeReports:
             url_state=self._url_probe.state,
             url_failure=self._url_probe.failure,
             setting_digests={**self._setting_digests, "git.fsck": self._fsck.digest},
+            needs_restart=self.config_watch.needs_restart if self.config_watch else (),
             ssh_algorithms_digest=self._ssh_algorithms_digest,
             fresh_ms=self._stale_reads.learner_fresh_ms,
         )
@@ -217,6 +219,7 @@ def _add_edge_report(node: cluster_pb2.NodeStatus, report: core_pb2.CoreAccess) 
     node.failing_issuers[:] = report.failing_issuers
     node.failing_jobs[:] = report.failing_jobs
     node.overdue_jobs[:] = report.overdue_jobs
+    node.needs_restart[:] = report.needs_restart
     node.url_state = report.url_state
     node.url_failure = report.url_failure
 

@@ -31,6 +31,26 @@ def setting_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Proble
             yield Problem(Kind.SETTINGS_DIFFER, "warning", what, step)
 
 
+def pending_restarts(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    """Yields a problem for each set of changed keys, with the nodes that have not taken it yet.
+
+    It is no warning: a rolling restart begins like this, and may wait for `healthy` at each step.
+    """
+    waiting: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.needs_restart:
+            waiting.setdefault(", ".join(node.needs_restart), []).append(node.name)
+
+    for keys, names in waiting.items():
+        yield Problem(
+            Kind.RESTART_PENDING,
+            "info",
+            f"changed settings are not in effect until a restart of {', '.join(names)}: {keys}",
+            "restart one node at a time, and run quorepo node wait NAME after each; "
+            "or undo the change in the file",
+        )
+
+
 def ssh_algorithm_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
     """Yields a problem if the nodes offer different SSH algorithms."""
     if listed := _disagreement({node.name: node.ssh_algorithms_variant for node in nodes}):

@@ -211,7 +211,10 @@ async def _guarded(
     try:
         return await handler(request)
     except QuorepoError as error:
-        metrics.errors.labels(error.reason).inc()
+        # Every git begins with a GET without a credential, and sends one only after a 401.
+        is_first_try = request.method == "GET" and not request.headers.get("Authorization")
+        if not (is_first_try and isinstance(error, Unauthenticated)):
+            metrics.errors.labels(error.reason).inc()
         return error_response(error)
     except web.HTTPException, ConnectionError:
         raise

@@ -112,6 +112,23 @@ def test_a_post_of_another_content_type_is_refused(server: EdgeUnderTest, path: 
     assert answer.status == 415
 
 
+def test_only_a_wrong_credential_counts_as_an_error(server: EdgeUnderTest, path: str) -> None:
+    def counted() -> float:
+        labels = {"reason": "UNAUTHENTICATED"}
+        return (
+            server.edge.metrics.registry.get_sample_value("quorepo_edge_errors_total", labels) or 0
+        )
+
+    before = counted()
+    target = f"/{path}/info/refs?service=git-upload-pack"
+    assert request(server, "GET", target, authorized=False).status == 401
+    assert counted() == before
+
+    wrong = {"Authorization": "Bearer wrong"}
+    assert request(server, "GET", target, headers=wrong, authorized=False).status == 401
+    assert counted() == before + 1
+
+
 def test_health_needs_no_credential(server: EdgeUnderTest) -> None:
     answer = request(server, "GET", "/healthz", authorized=False)
     assert (answer.status, answer.body) == (200, b"ok\n")

@@ -110,7 +110,10 @@ def test_a_figure_that_no_node_can_know_is_not_known(group, line, kinds, capsys)
     for figure in ("behind", "size", "timeline", "oldest moment", "last verification"):
         assert re.search(f"^{figure} +not known", told, re.MULTILINE)
     (metrics := BackupMetrics()).status = status
-    assert [one.name for one in metrics.collect()] == ["quorepo_backup_written_bytes"]
+    assert [one.name for one in metrics.collect()] == [
+        "quorepo_backup_enabled",
+        "quorepo_backup_written_bytes",
+    ]
 
 
 def test_a_follower_keeps_its_journal_within_the_limits():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 from prometheus_client import CollectorRegistry
 from support.state.state_log import Log, RecordingFiles, pack, transaction, update
@@ -57,3 +59,30 @@ def test_a_large_site_is_measured_over_several_intervals(sizes, monkeypatch):
     other = transaction(update(MAIN, 1), packs=[pack(0), pack(2)], repository_id="other")
     assert sizes(other) == first == (1, sum(PACK_BYTES[:2]))
     assert sizes(log_pb2.SetHead(repository_id="absent")) == (2, sum(PACK_BYTES))
+
+
+@pytest.mark.parametrize("files_max", [1, 1000])
+def test_retired_packs_count_what_the_sweep_will_free(tmp_path, monkeypatch, files_max):
+    monkeypatch.setattr(stored_sizes, "_FILES_MAX", files_max)
+    layout = GroupLayout(tmp_path, 1)
+    layout.create()
+    first, second = (layout.retired / f"{name}.git/objects/pack" for name in "ab")
+    first.mkdir(parents=True)
+    second.mkdir(parents=True)
+    (layout.retired_pack_folder / "merged.pack").write_bytes(bytes(7))
+    (first / "own.pack").write_bytes(bytes(1))
+    (first / "of-both.pack").write_bytes(bytes(10))
+    (second / "of-both.pack").hardlink_to(first / "of-both.pack")
+    (first / "of-a-living-fork.pack").write_bytes(bytes(100))
+    (layout.repositories / "fork.pack").hardlink_to(first / "of-a-living-fork.pack")
+
+    registry = CollectorRegistry()
+    with (
+        contextlib.closing(StateStore.open(layout)),
+        contextlib.closing(StoredSizes({1: layout}, ClusterMetrics(registry))) as measured,
+    ):
+        for _ in range(10):
+            measured.measure()
+
+    for kind, size_bytes in (("replaced", 7), ("deleted", 11)):
+        assert registry.get_sample_value("quorepo_retired_pack_bytes", {"kind": kind}) == size_bytes

@@ -97,7 +97,7 @@ def test_status_omits_empty_queues_only_on_a_terminal(run, monkeypatch, work, ou
 
     monkeypatch.setattr("rich.console.Console.is_terminal", True)
     shown = " ".join(run("status", "-o", output).stdout.split())
-    assert shown.endswith(f"0 of 2 workers busy{ending}")
+    assert f"0 of 2 workers busy{ending} Backup:" in shown
 
 
 def test_a_narrow_table_does_not_break_the_id_of_the_cluster(run, monkeypatch):
@@ -228,6 +228,17 @@ def test_transfer_leader_shows_its_plan_only_in_a_dry_run(run):
     planned = run("cluster", "transfer-leader", "--to", "n2", "--dry-run")
     assert planned.stdout == ""
     assert planned.stderr == "  1. n1 hands over\nwarning: n1 is preferred\n"
+
+
+def test_status_names_a_missing_backup_and_the_settings_that_wait(run, monkeypatch):
+    status = answer(node("n1"), leader="n1")
+    status.nodes[0].needs_restart.append("backup.url")
+    tell(monkeypatch, status)
+
+    assert run("status").stdout.splitlines()[-2:] == [
+        "Waiting for a restart of n1: backup.url",
+        "Backup: none (no backup.url is in effect)",
+    ]
 
 
 def test_status_has_a_line_for_the_backup_and_the_tier(run, monkeypatch):

@@ -12,13 +12,14 @@ groups:
 
       # ---- no client is served
 
-      - alert: QuorepoClusterDown
+      # `up` is 0 also for a refused token or certificate, so this cannot tell whether the nodes run.
+      - alert: QuorepoAllScrapesFail
         expr: max by (job) (up{job=~"quorepo.*"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no node of {{ $labels.job }} is reachable: the cluster is down"
-          action: "check the machines and the network. Start the nodes: systemctl start quorepo; a majority is enough"
+          summary: "Prometheus cannot scrape any node of {{ $labels.job }}: its token, TLS or network is wrong, or all nodes are down"
+          action: "run quorepo cluster health. If it answers, fix the error on Prometheus' page of targets (401: the token). If not, check the machines and the network, and start stopped nodes: systemctl start quorepo; a majority is enough"
       # A node that service discovery does not find any more has no `up` at all.
       - alert: QuorepoNotScraped
         expr: >-
@@ -79,12 +80,23 @@ groups:
         expr: >-
           up{job=~"quorepo.*"} == 0
           unless on (job) max by (job) (up) == 0
+          unless on (job) max by (job) (quorepo_health_problems{kind="node_silent"}) == 0
           unless on (job, instance) last_over_time(quorepo_node_draining[6h]) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is unreachable; other nodes of {{ $labels.job }} are up"
-          action: "check systemctl status quorepo and the log on that node. If its disk is lost and the others have a majority: quorepo node replace"
+          summary: "Prometheus cannot scrape {{ $labels.instance }}, and the other nodes of {{ $labels.job }} miss a member"
+          action: "quorepo cluster health names the member; check systemctl status quorepo and the log there. If its disk is lost and the others have a majority: quorepo node replace"
+      - alert: QuorepoScrapeFails
+        expr: >-
+          up{job=~"quorepo.*"} == 0
+          and on (job) max by (job) (quorepo_health_problems{kind="node_silent"}) == 0
+          unless on (job, instance) last_over_time(quorepo_node_draining[6h]) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}, but the other nodes of {{ $labels.job }} miss no member"
+          action: "read the error on Prometheus' page of targets (401: the node's users file lacks the token); quorepo status shows whether the node serves. Take a removed node out of the scrape job"
       - alert: QuorepoNextFailureStopsPushes
         expr: >-
           max by (job) (quorepo_health_problems{kind="next_failure"}) > 0
@@ -414,6 +426,14 @@ groups:
         annotations:
           summary: "a setting that must match differs between the nodes of {{ $labels.job }}: one node may show or delete what another protects"
           action: "quorepo cluster health names the key and the nodes; set the same value everywhere, and restart one node at a time"
+      # Health only notes this, because every rolling change begins with it. After an hour it was forgotten.
+      - alert: QuorepoRestartPending
+        expr: max by (job) (quorepo_health_problems{kind="restart_pending"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "a setting has changed in the file of a node of {{ $labels.job }}, and is not in effect"
+          action: "quorepo cluster health names the keys and the nodes; restart one node at a time, or undo the change"
       - alert: QuorepoCredentialsExpire
         expr: max by (job) (quorepo_credentials_expiring) > 0
         for: 15m

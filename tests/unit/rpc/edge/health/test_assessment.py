@@ -347,6 +347,16 @@ def test_each_situation_has_its_verdict(name):
     assert all(problem.next_step for problem in found.problems)
 
 
+def test_a_pending_restart_is_named_and_leaves_a_rolling_restart_healthy():
+    status = picture()
+    for node in status.nodes[1:]:
+        node.needs_restart.append("backup.url")
+    found = assess(status)
+    assert found.verdict == "healthy"
+    assert [problem.kind for problem in found.problems] == [Kind.RESTART_PENDING]
+    assert "n2, n3: backup.url" in found.problems[0].what
+
+
 def test_a_removed_member_is_never_to_be_started_as_it_is():
     for change in (recovered, old_ones_run):
         status = picture()
