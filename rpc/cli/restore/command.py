@@ -68,8 +68,8 @@ def command(
     """Restores data from the backup to any point in time.
 
     With --repository or --below it writes into the running cluster, with your token. A repository
-    that still exists at that path gets its old refs back, and `quorepo ref restore` can undo that.
-    If the command is interrupted, run it again.
+    that still exists at that path, or was renamed to that of --as, gets its old refs back, and
+    `quorepo ref restore` can undo that. If the command is interrupted, run it again.
 
     Without them it restores everything into the empty data directory of the stopped node of
     --config, which becomes the only member of a new cluster. Later revocations and purges remain in

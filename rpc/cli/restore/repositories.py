@@ -29,6 +29,7 @@ from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.kept_objects import check_kept_objects
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.live_repository import head_of
+from quorepo.rpc.cli.restore.refusals import ELSEWHERE, Refusals
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
 from quorepo.rpc.cli.restore.restrictions import Restrictions
@@ -66,7 +67,8 @@ class _Item:
         notes = [f"{verb}: grant {role} for {subject}" for subject, role in self.restrictions]
         if notes:
             notes.append(f"to lift one: quorepo access revoke NAME {last_argument(self.plan.path)}")
-        return notes + self.plan.notes
+        is_pending = not (self.restored or self.failure)
+        return notes + self.plan.notes + (self.plan.cautions if is_pending else [])
 
 
 def restore_repositories(
@@ -93,20 +95,25 @@ def restore_repositories(
         if not items:
             raise Failure(f"{selection.path!r} was purged and cannot be restored")
 
+        live = LiveAccess(client)
+        refusals = Refusals(client, live)
         restrictions = Restrictions(
-            LiveAccess(client),
+            live,
             selection.latest(archive, scratch, stack),
             lambda: _catch_up(client, archive.bucket.url, None),
         )
         for item in items:
             try:
                 plan = plan_restore(client, item.former, item.new_path)
+                refusals.check(plan)
                 check_kept_objects(client, plan, is_one_of_many=selection.is_below)
                 if plan.action == "create":
                     restrictions.add_to(plan)
                 item.plan = plan  # last, so that no plan runs without its restrictions
             except (Rejected, errors.PermissionDenied) as error:
                 item.failure = _failure(error)
+            except Failure as refusal:
+                item.failure = refusal
 
         due = [item for item in items if item.plan and item.plan.action != "none"]
         if due and not dry_run:
@@ -172,8 +179,8 @@ def _way_out(error: QuorepoError | errors.ApiError, cause: str) -> str:
     if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
         return "a ref moved meanwhile; repeat the command for a new plan"
     if re.search(r"prohibited by|declined by the callback", cause):
-        return "give --as a path where this does not apply, or have an admin lift it and repeat"
-    if re.search(r"refs_per_transaction_max|command_bytes_max", cause):
+        return ELSEWHERE
+    if re.search(r"refs_per_transaction_max|command_bytes_max|^the request has \d+ bytes", cause):
         return "one transaction cannot change so many refs; give a free path with --as"
     if (sent := re.search(r"pack has (\d+) objects", cause)) and int(sent[1]) > PUSH_OBJECTS_MAX:
         return (

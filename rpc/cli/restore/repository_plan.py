@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from typing import Literal
 
 from quorepo import Client
@@ -43,6 +44,8 @@ class Plan:
     lacking: set[str]  # the values of refs and HEAD whose objects are not there
     sources: list[Source]  # the packs and LFS files to fetch
     notes: list[str] = dataclasses.field(default_factory=list)
+    # Notes for whoever confirms the plan. They are obsolete once it has been carried out.
+    cautions: list[str] = dataclasses.field(default_factory=list)
     # The roles to grant on a new repository, by subject.
     restrictions: dict[str, str] = dataclasses.field(default_factory=dict)
 
@@ -50,6 +53,19 @@ class Plan:
         """Drops a restriction, and notes the reason."""
         role = self.restrictions.pop(subject)
         self.notes.append(f"not restored: grant {role} for {subject}, because {why}")
+
+    @property
+    def unfinished_prefix(self) -> str:
+        """The start of the temporary paths of this repository's copies, whatever their moment."""
+        folder = "".join(self.path.rpartition("/")[:2])
+        return f"{folder}.restoring-{_digest(self.former.row.repository_id, self.path)}-"
+
+    @property
+    def unfinished_path(self) -> str:
+        """The temporary path at which a new repository is filled."""
+        former, row = self.former, self.former.row
+        moment = _digest(former.refs(), former.head, row.description, row.read_only)
+        return self.unfinished_prefix + moment
 
     @property
     def lfs_files(self) -> list[Source]:
@@ -90,6 +106,10 @@ class Plan:
         )
 
 
+def _digest(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:12]
+
+
 def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
     live = live_repository(client, path)
     then, now = former.refs(), live_refs(client, path) if live else {}
@@ -119,7 +139,7 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
     if live is None:
         for end in expiries_of(former.group.state, [former.row.repository_id]).values():
             plan.notes.append(f"not restored: the expiry at {time_text(end.end_ms)}")
-    elif new_path or live.repository_id != former.row.repository_id:
+    elif live.repository_id != former.row.repository_id:
         # An equal repository is the result of an earlier run, or as good as one.
         if plan.action != "none" or not plan.has_settings:
             raise AlreadyExists(
@@ -136,7 +156,8 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
     if former.group.time_warning:
         plan.notes.append(former.group.time_warning)
     if (until_ms := former.group.known_until_ms) is not None:
-        original = live_repository(client, former.path) if new_path else live
+        is_rollback = live is not None and live.repository_id == former.row.repository_id
+        original = live_repository(client, former.path) if new_path and not is_rollback else live
         if original is None or original.checksum != former.row.checksum.hex():
             plan.notes.append(f"the archive cannot know of changes after {time_text(until_ms)}")
     return plan

@@ -1,13 +1,13 @@
 """Carries out a restore plan. Each step starts from what the cluster has, so a rerun resumes.
 
 A new repository is restricted and filled under a temporary path, and then renamed. That path lies
-in the same folder, so the same grants, rules and callbacks check its content.
+in the same folder, so the same grants, rules and callbacks check its content. Only the
+push of an admin of `/` is exempt there, from the rules that protect refs.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
@@ -95,11 +95,8 @@ class Restorer:
         self._set_head(plan)
 
     def _create(self, folder: Path) -> None:
-        former, repositories = self.plan.former, self.client.repositories
-        row, parent = former.row, "".join(self.plan.path.rpartition("/")[:2])
-        start = f"{parent}.restoring-{_digest(row.repository_id, self.plan.path)}-"
-        path = start + _digest(former.refs(), former.head, row.description, row.read_only)
-        for left in list(repositories.list(start)):
+        path = self.plan.unfinished_path
+        for left in list(self.client.repositories.list(self.plan.unfinished_prefix)):
             if left.path != path:  # it has the objects of another moment
                 self._drop(left.path)
         try:
@@ -137,7 +134,7 @@ class Restorer:
             )
         restrict(client, self.plan, path)
         left = plan.changes
-        if _needs_push(plan):
+        if plan.changes or plan.lacking:  # only in a push does an admin of `/` pass protections
             left = ObjectPush(client, plan, objects, folder, self.plan.path).send(atomic=False)
         if plan.lacking:
             refs = [(name, bytes.fromhex(oid)) for name, oid in former.refs().items()]
@@ -196,10 +193,6 @@ def _needs_push(plan: Plan) -> bool:
     """Returns whether objects are missing, or a new ref has a name that UpdateRefs may refuse."""
     created = (change.name for change in plan.changes if not change.old_oid)
     return bool(plan.lacking) or any(map(check_new_name, created))
-
-
-def _digest(*values: object) -> str:
-    return hashlib.sha256(repr(values).encode()).hexdigest()[:12]
 
 
 def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> PackSet:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 from collections.abc import Callable, Iterator
 from sqlite3 import Connection
 
@@ -105,6 +106,12 @@ class Restrictions:
         lost = plan.former.access_left_behind(plan.path, plan.restrictions)
         lost += self._later_rules(plan, original.state, original.path, is_live=original.is_live)
         plan.notes[:0] = [f"not restored: {one}" for one in lost]
+
+        if original.is_live and plan.path == plan.former.path:
+            plan.cautions.append(
+                f"the original is now at {original.path!r}; to roll it back instead, give "
+                f"--repository {shlex.quote(plan.path)} --as {shlex.quote(original.path)}"
+            )
 
         chosen = [gain for gain in opened if gain.subject not in plan.restrictions]
         if chosen:

@@ -6,6 +6,7 @@ Follows a path through time to find a revision, or to explain why the path was f
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -181,9 +182,10 @@ def absence(archived: ArchivedState, path: str) -> NotFound:
             step = f"give --at {time_text(row.deleted_ms - 1)}"
         elif name and name != path:
             facts.append(f"it was called {name!r} then")
-            step = f"give --repository {name}"
+            step = f"give --repository {shlex.quote(name)}"
             if row.deleted_ms is None and _named(latest, row)[0] == path:
-                step += f" for a copy there; add --as {path} to roll back the renamed one"
+                step += f" --as {shlex.quote(path)} to roll back the renamed one"
+                step += ", or --as a free path for a copy"
         else:
             since_ms = max(row.created_ms, _named(latest, row)[1])
             until = f" until {time_text(row.deleted_ms)}" if row.deleted_ms else ""

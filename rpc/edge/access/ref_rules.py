@@ -8,9 +8,11 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 from urllib.parse import quote, unquote
 
 from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
@@ -155,14 +157,25 @@ def pusher_names(directory: Directory, caller: str) -> tuple[str, ...]:
 
 
 def rules_for(
-    directory: Directory, identity: Identity, resource: Resource, *, is_import: bool = False
+    directory: Directory,
+    identity: Identity,
+    resource: Resource,
+    *,
+    is_import: bool = False,
+    claims_restore: bool = False,
 ) -> tuple[RefRule, ...]:
-    """Returns the rules for this caller, by what this node knows now."""
+    """Returns the rules for this caller, by what this node knows now.
+
+    `claims_restore`: a push says that it restores a copy. If its caller may do that, the stored
+    rules keep only their sizes.
+    """
     if not directory.is_in_use:
         return tuple(_of_token(identity, resource))
     names = pusher_names(directory, caller_name(identity))
     editor_names = () if _is_delegated(identity) else names
     stored = directory.remembered(_stored, directory, names, editor_names, resource)
+    if claims_restore and may_restore_copy(directory, identity, resource.path):
+        stored = [_without_protection(rule) for rule in stored]
     # Only writers can list rules, and readers see the errors of mirrors and imports.
     if not all(rule.may_push and rule.may_edit for rule in stored) and (
         identity.mirror or is_import or not may(directory, identity, "write", resource)
@@ -173,6 +186,20 @@ def rules_for(
         *stored,
         *_of_token(identity, resource),
     )
+
+
+def may_restore_copy(directory: Directory, identity: Identity, path: str) -> bool:
+    """Returns whether the caller may fill the unfinished copy at `path` despite its protection.
+
+    An admin of `/` could also lift the rules, but that would open all of the folder's repositories.
+    """
+    return is_temporary(path) and may(directory, identity, "admin")
+
+
+def _without_protection(rule: RefRule) -> RefRule:
+    defaults = {field.name: field.default for field in dataclasses.fields(RefRule)}
+    lifted: dict[str, Any] = {name: defaults[name] for name in fields_with(Trait.PROTECTS)}
+    return dataclasses.replace(rule, may_push=True, may_edit=True, **lifted)
 
 
 def _is_delegated(identity: Identity) -> bool:

@@ -212,7 +212,13 @@ class Gate:
 
         resource = _authorize(ctx, proposal, path)
         callbacks = callbacks_on(self._directory, resource.scopes)
-        rules = rules_for(self._directory, ctx.identity, resource, is_import=is_import)
+        rules = rules_for(
+            self._directory,
+            ctx.identity,
+            resource,
+            is_import=is_import,
+            claims_restore=proposal.verified.target.claims_restore,
+        )
         if proposal.verified.is_unreviewed:
             rules = tuple(map(for_unreviewed, rules))
         quotas = self._quotas.on(resource.path)

@@ -55,6 +55,7 @@ class Target:
     view: RepositoryView | None
     object_format: ObjectFormat
     transfer: Transfer | None = None  # the restrictions that a new repository keeps
+    claims_restore: bool = False  # the push says that `quorepo restore` sends it; see `rules_for`
 
     @property
     def prune_epoch(self) -> int:

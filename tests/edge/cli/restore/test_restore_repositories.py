@@ -25,7 +25,6 @@ from quorepo.rpc.cli.restore import repositories as restore_repositories
 from quorepo.rpc.cli.restore import restorer as fetched_objects
 from quorepo.rpc.cli.restore.object_push import ObjectPush
 from quorepo.rpc.client.synchronous.backup import Backup
-from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.edge.writes import transactions
@@ -199,13 +198,45 @@ def test_the_question_and_a_dry_run_show_the_plan_and_change_nothing(site, app, 
 def test_no_other_repository_is_overwritten(site, app, oids):
     at = site.moment()
     rewind(site, app, oids, prune=False)
-    assert "different repository" in site.refusal(app, at, "--as", app)
+    site.client.repositories.create(f"{app}-other")
+    assert "different repository" in site.refusal(app, at, "--as", f"{app}-other")
     site.client.repositories.update(app, read_only=True)
     assert "is read-only" in site.refusal(app, at)
     site.client.repositories.rename(app, f"{app}2")
     site.client.repositories.create(app)
     assert "different repository" in site.refusal(app, at)
     assert not site.picture(app)[0]
+
+
+def test_a_renamed_repository_is_rolled_back_as_advised(site, path, app, oids):
+    at, then, new = site.moment(), site.picture(app), f"{path}/new"
+    key = site.client.repositories.rename(app, new).repository_id
+    rewind(site, new, oids, prune=False)
+
+    planned = site.command("--repository", app, "--at", at, "--dry-run").stdout
+    assert f"the original is now at '{new}'" in planned
+    advised = re.search(r"next: give (.*) to roll back", site.refusal(new, at))[1]
+    site.command(*shlex.split(advised), "--at", at, "--yes")
+
+    assert site.picture(new) == then
+    assert site.client.repositories.get(new).repository_id == key
+    assert site.paths(f"{path}/") == [new]
+
+
+def test_a_renamed_folder_is_rolled_back(site, path, app, oids):
+    at, then, new = site.moment(), site.picture(app), f"{path}-new/app"
+    site.client.repositories.rename(app, new)
+    rewind(site, new, oids, prune=False)
+    site.command("--below", path, "--as", f"{path}-new", "--at", at, "--yes")
+    assert site.picture(new) == then
+
+
+def test_a_rollback_that_fits_no_request_is_told_to_make_a_copy(site, app, oids, monkeypatch):
+    at = site.moment()
+    for number in range(8):
+        site.set(app, f"refs/heads/{number}{'x' * 200}", oids[0])
+    monkeypatch.setattr("quorepo.rpc.client.attempts._REQUEST_BYTES_MAX", 1000)
+    assert re.search("the request has .*\nnext: .* --as", site.refusal(app, at))
 
 
 def test_a_path_means_what_it_meant_then(site, path, app):
@@ -216,7 +247,7 @@ def test_a_path_means_what_it_meant_then(site, path, app):
     created = site.moment()
     repositories.rename(app, new)
     renamed = site.moment()
-    assert f"--repository {app} for a copy there; add --as {new} " in site.refusal(new, created)
+    assert f"--repository {app} --as {new} to roll back" in site.refusal(new, created)
     repositories.delete(new)
     deleted = site.moment()
     assert "it existed from" in site.refusal(app, before)
@@ -276,7 +307,7 @@ def test_before_a_revision(site, app, oids):
 
 
 @pytest.mark.parametrize(
-    "step", [(Transfers, "receive_pack"), (Refs, "update"), (Repositories, "rename")]
+    "step", [(Transfers, "receive_pack"), (Repositories, "update"), (Repositories, "rename")]
 )
 def test_a_repeat_goes_on_after_a_break(site, path, app, oids, monkeypatch, step):
     site.set(app, HIDDEN, oids[0])

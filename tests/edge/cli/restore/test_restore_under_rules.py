@@ -1,0 +1,173 @@
+"""A plan knows what rules and grants refuse, and an admin of `/` copies protected refs."""
+
+import json
+import re
+import shlex
+
+import pytest
+from support.access import add_user, git_request, mint
+from support.raw_http import CAPABILITIES, ZERO, commands
+from support.repositories.packing import git_bytes
+
+MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
+
+
+@pytest.fixture
+def app(path):
+    return f"{path}/app"
+
+
+@pytest.fixture
+def oids(site, work, app):
+    made = [work.commit("change", {"ci.yml": str(number)}) for number in range(2)]
+    site.push(work, app)
+    return made
+
+
+def dry_run(site, app, at, *options, code=1, **environment):
+    count = len(site.core.commands)
+    options = "--repository", app, "--at", at, "--dry-run", *options
+    result = site.command(*options, code=code, **environment)
+    assert len(site.core.commands) == count
+    return result.stdout + result.stderr
+
+
+def test_an_admin_of_all_restores_a_copy_into_a_protected_folder(site, work, path, app, oids):
+    site.set(app, HIDDEN, work.git("rev-parse", "main^").stdout.strip())
+    rules = site.client.rules
+    rules.set(f"{path}/", "main", no_force=True, pushers=["@maintainers"], require_signatures=True)
+    rules.set(f"{path}/", "*", pushers=["@maintainers"], protected_files=["/ci.yml"])
+    at = site.moment()
+
+    assert "not checked" not in dry_run(site, app, at, "--as", f"{app}-old", code=0)
+    site.restore(app, at, "--as", f"{app}-old")
+
+    assert site.picture(f"{app}-old") == site.picture(app)
+    work.commit("later")
+    pushed = work.git("push", site.url(f"{app}-old"), "main", check=False)
+    assert "only @maintainers can push" in pushed.stderr
+
+
+def test_only_an_admin_of_all_passes_a_rule_and_only_with_an_unfinished_copy(site, work, path):
+    site.client.rules.set(f"{path}/", "*", pushers=["@maintainers"])
+    oid = work.commit("first")
+    revs = f"{oid}\n".encode()
+    pack = git_bytes("pack-objects", "--stdout", "--revs", cwd=work.path, stdin=revs)
+    unfinished, finished = f"{path}/.restoring-{'a' * 12}-{'b' * 12}", f"{path}/app"
+    site.client.repositories.create(unfinished)
+    site.client.repositories.create(finished)
+
+    def is_accepted(token, target, claim=f" restore-to={finished}", ref=MAIN):
+        body = commands(f"{ZERO} {oid} {ref}", capabilities=CAPABILITIES + claim) + pack
+        answer = git_request(site.api, token, f"/{target}.git/git-receive-pack", body)
+        return f"ok {ref}" in answer.report()
+
+    admin, owner = add_user(site.api, "admin").token, add_user(site.api, "admin", f"{path}/").token
+    assert not is_accepted(owner, unfinished)
+    assert not is_accepted(mint(site.api, f"{path}/", admin, write=True), unfinished)
+    assert not is_accepted(admin, unfinished, claim="")
+    assert not is_accepted(admin, finished)
+    assert is_accepted(admin, unfinished)
+
+    site.client.rules.remove(f"{path}/", "*")
+    assert not is_accepted(owner, unfinished, ref=HIDDEN)
+    assert not is_accepted(admin, finished, ref=HIDDEN)
+
+
+@pytest.mark.parametrize("role", ["write", "admin"])
+def test_a_dry_run_tells_who_is_no_pusher(site, path, app, oids, role):
+    pusher, other = (add_user(site.api, role, f"{path}/") for _ in range(2))
+    site.client.rules.set(f"{path}/", "main", pushers=[pusher.user])
+    site.client.rules.set(app, "*", pushers=["@nobody"])  # it does not cover the copy
+    options = app, site.moment(), "--as", f"{app}-old"
+
+    told = dry_run(site, *options, QUOREPO_TOKEN=other.token)
+    assert f"prohibited by rule 'main' on '{path}/': only {pusher.user} can push" in told
+    assert "next: repeat the command as an admin of '/'" in told
+
+    for token in (pusher.token, mint(site.api, f"{path}/", pusher.token, write=True)):
+        dry_run(site, *options, code=0, QUOREPO_TOKEN=token)
+
+
+def test_a_dry_run_tells_a_reader_that_it_cannot_write(site, path, app, oids):
+    reader = add_user(site.api, "read", f"{path}/")
+    at = site.moment()
+    site.set(app, MAIN, oids[0])
+    for options in ((), ("--as", f"{app}-old"), ("--as", f"{path}-other/app")):
+        told = dry_run(site, app, at, *options, QUOREPO_TOKEN=reader.token)
+        assert "needs the role 'write'" in told
+
+
+@pytest.mark.parametrize(
+    ("rule", "ref", "what"),
+    [
+        ({"no_force": True}, MAIN, "non-fast-forward"),
+        ({"no_force": True}, "refs/tags/v1", "moving a tag"),
+        ({"no_delete": True}, "refs/heads/new", "deletion"),
+        ({"pushers": ["@maintainers"]}, MAIN, "update by this user"),
+        ({"pushers": ["@maintainers"]}, "HEAD", "update by this user"),
+    ],
+)
+def test_a_dry_run_refuses_a_rollback_as_the_node_does(
+    site, path, app, oids, monkeypatch, rule, ref, what
+):
+    for name in (MAIN, "refs/tags/v1", "refs/heads/other"):
+        site.set(app, name, oids[0])
+    at = site.moment()
+    if ref == "HEAD":
+        site.client.refs.set_head(app, branch="refs/heads/other")
+    else:
+        site.set(app, ref, oids[1])
+    site.client.rules.set(f"{path}/", "*", **rule)
+
+    refusal = f"ref '{ref}': {what} prohibited by rule '*' on '{path}/'"
+    assert refusal in dry_run(site, app, at)
+    monkeypatch.setattr("quorepo.rpc.cli.restore.refusals.Refusals.check", lambda *_: None)
+    assert refusal in site.refusal(app, at)
+
+
+def test_a_rollback_that_is_a_fast_forward_passes_no_force(site, path, app, oids):
+    at = site.moment()
+    site.set(app, MAIN, oids[0])
+    site.client.rules.set(f"{path}/", "main", no_force=True)
+    assert site.restore(app, at)["restored"]
+
+
+def test_a_protected_repository_is_replaced_as_the_refusal_advises(site, work, path, app, oids):
+    at, then = site.moment(), site.picture(app)
+    work.commit("bad")
+    site.push(work, app)
+    site.client.rules.set(f"{path}/", "main", no_force=True, pushers=["@maintainers"])
+
+    advised = re.search("`quorepo (.*?)`", site.refusal(app, at))[1]
+    assert site.run(*shlex.split(advised)).exit_code == 0
+    site.restore(app, at)
+
+    assert site.picture(app) == then
+
+
+def test_a_dry_run_counts_its_copies_against_a_quota(site, path, app):
+    for name in ("app", "lib"):
+        site.client.repositories.create(f"{path}/{name}")
+    site.client.rules.set(f"{path}/", "*", max_repositories=3)
+    options = "--below", path, "--as", f"{path}/old", "--at", site.moment(), "-o", "json"
+
+    plan = json.loads(site.command(*options, "--dry-run", code=1).stdout)
+
+    assert [bool(one["error"]) for one in plan["repositories"]] == [False, True]
+
+
+def test_a_dry_run_names_the_rules_that_it_cannot_check(site, path, app, oids):
+    site.client.rules.set(f"{path}/", "*", max_file_bytes=10_000, max_repository_bytes=10**9)
+    options = app, site.moment(), "--as", f"{app}-old"
+
+    assert f"not checked: max_file_bytes of rule '*' on '{path}/'" in dry_run(
+        site, *options, code=0
+    )
+    assert site.restore(*options)["notes"] == []
+
+
+def test_a_dry_run_refuses_a_folder_without_room_for_the_temporary_name(site, path, app):
+    site.client.repositories.create(app)
+    long = "/".join([path, *["x" * 250] * 3, "x" * (250 - len(path)), "app"])
+    assert "next: give another path with --as" in dry_run(site, app, site.moment(), "--as", long)
