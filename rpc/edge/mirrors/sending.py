@@ -136,6 +136,9 @@ class _Transfer:
 
     async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
         theirs = "sha256" if "object-format=sha256" in self._offers else "sha1"
+        if self._may_be_undecided():  # only a push tells, and a refused one names the cause
+            theirs = self._view.object_format.value
+            self._offers.add(f"object-format={theirs}")
         view = self._view = self._view.in_format(ObjectFormat(theirs))
         if theirs != view.object_format.value:
             raise SourceFailed(
@@ -156,6 +159,11 @@ class _Transfer:
             for name in names:
                 del self.left_alone[name]
             await self._send_all(names)
+
+    def _may_be_undecided(self) -> bool:
+        """Returns whether the remote is an empty quorepo repository that shows SHA-1."""
+        is_quorepo = any(offer.startswith("agent=quorepo/") for offer in self._offers)
+        return is_quorepo and not self._listing.refs and "object-format=sha1" in self._offers
 
     async def _send_all(self, names: Sequence[bytes]) -> None:
         for start in range(0, len(names), _REFS_PER_PUSH):

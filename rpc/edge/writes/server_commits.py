@@ -46,6 +46,7 @@ from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.history.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts, Merge, Pick, Rebase
@@ -80,6 +81,7 @@ class Built:
     expected: bytes | None  # None: the ref must not exist
     answer: Answer
     packs: Sequence[log_pb2.PackAddition] = ()
+    object_format: ObjectFormat | None = None  # which an undecided repository takes; None: SHA-1
     # These are as in `Verified`.
     is_unreviewed: bool = False
     taken: Sequence[bytes] = ()
@@ -337,6 +339,7 @@ class Operations:
         self, view: RepositoryView, change: RefChange, built: Built, step: Origin,
         left_s: LeftS,
     ) -> log_pb2.TransactionResult:  # fmt: skip
+        view = view.in_format(built.object_format or view.object_format)
         reservation = Reservation(view.path, view.repository_id, view.group)
         with Phase("replicate", self._metrics.operation_phase("replicate")):
             for pack in beside_the_log(built.packs):

@@ -96,6 +96,21 @@ def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_fo
     git("-C", str(pair.bare), "fsck", "--strict")
 
 
+def test_an_undecided_repository_takes_sha256_and_one_with_sha1_refuses_it(
+    api, client, path, remote
+):
+    pair = Pair(api, client, path, remote, "sha256")
+    client.repositories.create(f"{path}-open")
+    client.repositories.create(f"{path}-sha1", object_format="sha1")
+    base = f"http://{urlsplit(pair.node.url(path)).netloc.rpartition('@')[2]}/{path}"
+
+    assert pair.send(f"{base}-open.git", f"Bearer {TOKEN}") == (1, {})
+    assert refs_of(pair.node.url(f"{path}-open")) == refs_of(pair.node.url(path))
+
+    with pytest.raises(SourceFailed, match="was created with sha1"):
+        pair.send(f"{base}-sha1.git", f"Bearer {TOKEN}")
+
+
 def test_an_edit_of_a_large_file_goes_as_a_delta(pair, monkeypatch):
     text = random.Random(1).randbytes(100_000).hex()
     sizes = []

@@ -65,6 +65,8 @@ class ForeignRevisions:
     ) -> RepositoryView:
         """Adds the request's revision of another repository, if it names one, to the view.
 
+        An undecided repository is shown in the source's object format.
+
         Raises:
             NotFound: the caller sees no such source, or no such revision in it.
             InvalidArgument, Rejected, Unavailable
@@ -89,6 +91,8 @@ class ForeignRevisions:
         if consistency.HasField("at_least"):  # that is a revision of the target
             consistency = common_pb2.Consistency()
         source = await self._views.open(context, foreign.repository, consistency)
+        view = view.in_format(source.object_format)
+        source = source.in_format(view.object_format)
         if source.object_format is not view.object_format:
             raise Rejected(
                 f"{source.path!r} has {source.object_format.value} objects, and {view.path!r} has "

@@ -113,7 +113,7 @@ class OperationSteps:
         async def joined(view: RepositoryView) -> Built:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
             view = await self._foreign.join(context, view, request)
-            built = await build(view)
+            built = dataclasses.replace(await build(view), object_format=view.object_format)
             return await self._with_trust(view, request, built)
 
         await self._guard.authorize("write", request.repository)
