@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import errno
 import os
+import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -245,6 +246,26 @@ async def test_a_running_node_rewrites_its_damaged_memory(peer, tmp_path, damage
 
     peer.restart()
     assert await peer.hear(older) == "older-start"
+
+
+async def test_a_cancelled_save_is_not_taken_for_damage(peer, tmp_path, monkeypatch, caplog):
+    await peer.hear(start(tmp_path / "disk"))
+    is_written, may_return = threading.Event(), threading.Event()
+
+    def write(*arguments):
+        write_durably(*arguments)
+        is_written.set()
+        may_return.wait(60)
+
+    monkeypatch.setattr(known, "write_durably", write)
+    hearing = asyncio.create_task(peer.hear(start(tmp_path / "disk")))
+    await asyncio.to_thread(is_written.wait, 60)
+    hearing.cancel()
+    await asyncio.wait([hearing])
+    may_return.set()
+
+    await peer.disks.save_promises()
+    assert "check this node's disk" not in caplog.text
 
 
 async def test_no_wrong_byte_in_the_memory_condemns_a_good_disk(tmp_path: Path) -> None:
