@@ -17,6 +17,7 @@ the file drops the POSIX locks of this process (reproduced: committed rows vanis
 from __future__ import annotations
 
 import contextlib
+import errno
 import importlib.resources
 import os
 import re
@@ -49,6 +50,7 @@ _WAL_BYTES_KEPT = 64 * 1024 * 1024
 # A page that many batches write goes into the file once for all of them: 16 MiB of log.
 _WAL_PAGES_PER_CHECKPOINT = 4096
 _WRITER_CACHE_KIB = 32 * 1024
+_FILES_PER_DATABASE = 3  # with its log and its shared memory
 
 _IO_CODES = (
     sqlite3.SQLITE_IOERR,
@@ -77,11 +79,25 @@ def fatal_from_sqlite(error: sqlite3.Error, doing: str, folder: Path | None = No
     if code == sqlite3.SQLITE_FULL:
         exit_code = FatalError.EXIT_NO_SPACE
     hint = "; another process writes this state file" if code in _BUSY_CODES else ""
+    if code == sqlite3.SQLITE_CANTOPEN and _lacks_descriptors():
+        exit_code = FatalError.EXIT_BUG  # the disk is fine, and a restart helps
+        hint = "; too many open files"
     if folder and hides_full_disk(error, folder):
         exit_code = FatalError.EXIT_NO_SPACE
         hint = "; the disk is full: free space or enlarge the disk"
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return FatalError(f"{doing}: {error} ({name}){hint}", exit_code=exit_code)
+
+
+def _lacks_descriptors() -> bool:
+    """Returns whether too few file descriptors are left for a database. SQLite reports no errno."""
+    try:
+        with contextlib.ExitStack() as files:
+            for _ in range(_FILES_PER_DATABASE):
+                files.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return error.errno in (errno.EMFILE, errno.ENFILE)
+    return False
 
 
 def fatal_from_os(error: OSError, doing: str) -> FatalError:

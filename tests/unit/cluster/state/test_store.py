@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import sqlite3
 import subprocess
@@ -292,6 +293,18 @@ def test_full_disk_is_fatal_with_its_own_exit_code_and_rolls_back(
         store.apply_batch([log.command(transaction(*many), request=7)], RecordingFiles())
     assert caught.value.exit_code == FatalError.EXIT_NO_SPACE
     assert store.export() == before
+
+
+def test_a_file_that_cannot_be_opened_for_lack_of_descriptors_is_no_io_error(tmp_path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        sqlite3.connect(tmp_path / "state")
+    except sqlite3.Error as error:
+        fatal = fatal_from_sqlite(error, "opening", tmp_path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert fatal.exit_code == FatalError.EXIT_BUG
 
 
 def test_errors_of_sqlite_tell_whether_a_restart_may_help() -> None:
