@@ -349,6 +349,8 @@ def next_failure_text(status: cluster_pb2.GetStatusResponse, *, takes_pushes: bo
     if not votes:
         return "this node is already not serving"
     if _has_stopped(votes, status):
+        if _lacks_only_space(votes, status):
+            return "pushes have already stopped, and clones may fail"
         return "pushes and up-to-date clones have already stopped"
     if not takes_pushes or any(node.condition.superseded_by for node in status.nodes):
         return "pushes have already stopped"
@@ -375,6 +377,15 @@ def _has_stopped(votes: Sequence[_Votes], status: cluster_pb2.GetStatusResponse)
         any(one.working < one.majority for one in votes)
         or any(not group.leader for group in status.groups)
         or not any(service_of(node).clones for node in status.nodes)
+    )
+
+
+def _lacks_only_space(votes: Sequence[_Votes], status: cluster_pb2.GetStatusResponse) -> bool:
+    """Returns whether disks are full, but a majority still answers a leader, as reads need."""
+    return (
+        any(node.condition.disk_full for node in status.nodes)
+        and all(group.leader for group in status.groups)
+        and all(one.working + len(one.idle) >= one.majority for one in votes)
     )
 
 

@@ -283,7 +283,8 @@ SITUATIONS = {
     ),
     "one down, one that stores nothing": (
         all_of(down(1), condition(2, disk_lacks="bytes", disk_full=True)), "unavailable",
-        {"node_silent", "disk_full", "no_majority"}, None, STOPPED,
+        {"node_silent", "disk_full", "no_majority"}, None,
+        "pushes have already stopped, and clones may fail",
         ["enlarge the data disk of n3, or free up space on it, or start n2"],
     ),
     "a clock that is hours behind": (
@@ -522,6 +523,13 @@ def test_the_exit_code_tells(run: Run):
     assert "\n  next: " in text
     gone = run("cluster", "health", "--endpoint", "127.0.0.1:1", "--timeout", "0.3")
     assert gone.exit_code == 3
+
+
+def test_full_disks_are_not_said_to_have_stopped_clones():
+    status = picture()
+    for position in range(3):
+        condition(position, disk_lacks="inodes", disk_full=True)(status)
+    assert assess(status).next_failure == "pushes have already stopped, and clones may fail"
 
 
 def test_a_superseded_cluster_does_not_promise_pushes():
