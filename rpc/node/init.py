@@ -65,12 +65,21 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
     In the folder of a service account, root gives them to that account.
 
     Raises:
-        ConfigError: the plan does not fit together, or something is there already; nothing was
-            changed.
+        ConfigError: the plan does not fit together, something is there already, or the folder
+            cannot be written. No file is left behind.
     """
     _check(plan)
+    try:
+        return _write_node(folder.absolute(), plan)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write to {str(folder)!r}: {error}",
+            next_step="run the command as a user who may write there, or choose another folder",
+        ) from error
+
+
+def _write_node(folder: Path, plan: InitPlan) -> Initialized:
     text = _toml(plan)
-    folder = folder.absolute()
     config = folder / "quorepo.toml"
     secrets_dir = folder / "secrets"
     files = _secret_files(secrets_dir, plan)
@@ -95,22 +104,24 @@ def initialize(folder: Path, plan: InitPlan) -> Initialized:
     owner = service_account(folder) if sys.platform == "linux" and os.geteuid() == 0 else None
 
     secrets_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for path, content in files.items():
-        write_durably(path, content, 0o600)
-    write_durably(config, text.encode(), 0o644)
+    with contextlib.ExitStack() as undo:  # a file that stayed would refuse the next run
+        for path, content in files.items():
+            undo.callback(path.unlink, missing_ok=True)
+            write_durably(path, content, 0o600)
+        undo.callback(config.unlink, missing_ok=True)
+        write_durably(config, text.encode(), 0o644)
 
-    try:
-        load_config(config)
-    except ConfigError as error:
-        for path in (config, *files):
-            path.unlink()
-        raise ConfigError(
-            f"these options give an invalid configuration: {error}; nothing was left behind"
-        ) from error
+        try:
+            load_config(config)
+        except ConfigError as error:
+            raise ConfigError(
+                f"these options give an invalid configuration: {error}; nothing was left behind"
+            ) from error
 
-    if owner is not None:
-        for path in (config, *files, *new_folders):
-            os.chown(path, owner, -1, follow_symlinks=False)
+        if owner is not None:
+            for path in (config, *files, *new_folders):
+                os.chown(path, owner, -1, follow_symlinks=False)
+        undo.pop_all()
     return Initialized(config, [config, *files], _next_steps(config, plan))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import errno
 import json
 import shutil
 import tomllib
@@ -105,6 +106,25 @@ def test_init_leaves_nothing_behind_when_it_makes_no_node(
     assert result.exit_code == 2
     assert words in result.output
     assert not [p for p in (tmp_path / "node").rglob("*") if p.is_file()]
+
+
+def test_init_names_a_folder_that_it_cannot_write(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()  # root may write to any folder, but not below a file
+    result = command("init", tmp_path / "file" / "node", "--bootstrap")
+    assert result.exit_code == 2
+    assert "cannot write" in result.output
+
+
+def test_init_can_be_repeated_after_a_failed_write(tmp_path: Path, monkeypatch) -> None:
+    def write(path: Path, data: bytes, _mode: int) -> None:
+        if path.name == "quorepo.toml":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        path.write_bytes(data)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("quorepo.rpc.node.init.write_durably", write)
+        assert command("init", tmp_path / "node", "--bootstrap").exit_code == 2
+    assert command("init", tmp_path / "node", "--bootstrap").exit_code == 0
 
 
 def bootstrapped(tmp_path: Path) -> Path:
