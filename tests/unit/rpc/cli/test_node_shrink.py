@@ -80,6 +80,14 @@ def test_silent_members_go_first(seven):
     assert "done: remove n5, n4, n3, n6" in shrink(nodes.pop).stdout
 
 
+def test_names_that_begin_at_one_are_told_who_stays(seven, tmp_path):
+    nodes, _ = seven
+    plan = "node", "shrink", "--to=4", "--prefix=n", "--dry-run"
+    assert "warning" not in runner(tmp_path, "127.0.0.1:1")(*plan).stderr
+    del nodes[0]
+    assert "only n1, n2, n3 would stay" in runner(tmp_path, "127.0.0.1:1")(*plan).stderr
+
+
 def test_a_voter_that_stays_and_stops_serving_ends_the_removals(seven):
     nodes, shrink = seven
 
