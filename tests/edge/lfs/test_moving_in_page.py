@@ -61,6 +61,7 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_pat
     assert (bool(missed.returncode), oid(b"old").hex() in missed.stderr) == (True, True)
     moved = run(block("find -L"), "folder")
     assert "FAILED" not in moved.stdout, moved.stderr
+    assert "locksverify" not in moved.stdout + moved.stderr  # else it asks for each ref's locks
     assert run(block("check.git"), "after").returncode == 0
 
 
