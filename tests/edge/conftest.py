@@ -29,6 +29,11 @@ def _forks_children(templates):
         yield
 
 
+@pytest.fixture(autouse=True)
+def _retries_without_delay(monkeypatch):
+    monkeypatch.setattr(fetching, "_FIRST_RETRY_S", 0.0)
+
+
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     """An edge that serves HTTP only."""

@@ -43,6 +43,7 @@ _AUTHORIZATION_CHARACTERS_MAX = 4096
 _LINES_KEPT = 20
 _CHARACTERS_SHOWN = 500
 _TRY_LATER = "try again later; a mirror does so by itself"
+_FIRST_RETRY_S = 0.25  # as in git-lfs
 _REUSED_S = 60.0  # a process reads the CAs only once
 # What the process may see of this one's environment: nothing secret, and no proxy.
 _ENVIRONMENT = (
@@ -290,6 +291,7 @@ def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
         redirects_max=config.redirects_max,
         idle_timeout_s=config.idle_timeout_s,
         memory_bytes_max=config.memory_bytes_max,
+        first_retry_s=_FIRST_RETRY_S,
     )
 
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed
+from quorepo.rpc.edge.imports.source_common import Failed, Retries
 from quorepo.storage.errors import NotFound
 
 _LISTED_MAX = 200_000
@@ -19,10 +19,12 @@ _NAMESPACES_MAX = 10
 _NAMESPACE = re.compile(rb"refs/[A-Za-z0-9._-]{0,40}/?")
 
 
-def other_refs_warning(client: SourceClient, remote: Remote, imported: tuple[bytes, ...]) -> str:
+def other_refs_warning(
+    client: SourceClient, remote: Remote, imported: tuple[bytes, ...], retries: Retries
+) -> str:
     """Returns a warning about the refs outside the prefixes `imported`; empty if there are none."""
     try:
-        names = client.other_names(remote, imported, _LISTED_MAX)
+        names = retries.run(lambda: client.other_names(remote, imported, _LISTED_MAX))
     except Failed, NotFound, MemoryError:
         return "only branches, tags and notes are imported; the other refs could not be listed"
 

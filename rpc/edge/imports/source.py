@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 from quorepo.rpc.edge.imports.other_refs import other_refs_warning
 from quorepo.rpc.edge.imports.source_client import SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, patient, report
+from quorepo.rpc.edge.imports.source_common import Failed, Retries, Tally, connections, report
 from quorepo.rpc.edge.imports.source_lfs import find_lacked, transfer_files
 from quorepo.rpc.edge.imports.source_messages import (
     AnyReport,
@@ -137,26 +137,32 @@ def _fetch(
     """Lists the source's refs, and fetches the wanted ones into the request's pack file."""
     tally = Tally(terms.bytes_max, send)
     manager = connections(terms)
-    if isinstance(request, FetchAll):  # a mirror waits between its runs, where it holds no slot
-        manager.connection_pool_kw["retries"] = patient(terms, [429], is_mirror=False)
     client = SourceClient(manager, terms, tally)
+    retries = Retries.of(terms, is_mirror=isinstance(request, FetchChosen))
 
-    remote = client.discover()
-    head, shown = client.listing(remote, _starts(request))
+    remote = retries.run(client.discover)
+    head, shown = retries.run(lambda: client.listing(remote, _starts(request)))
     refs = _choose(shown, request)
 
     names = request.names if isinstance(request, FetchChosen) else refs
     haves = request.haves if isinstance(request, FetchChosen) else []
     # No `include-tag`: a refused tag would spoil each pack. Progress keeps the connection alive.
     options = [b"ofs-delta", b"thin-pack"] if haves else [b"ofs-delta"]
-    with client.translated(), contextlib.closing(_PackFile(request.pack, tally)) as pack:
-        if wants := dict.fromkeys(refs[name] for name in names if name in refs):
-            client.fetch(remote, wants, haves, pack.write, options)
+    wants = dict.fromkeys(refs[name] for name in names if name in refs)
+
+    def download() -> None:
+        """Starts the file over, because git's protocol cannot resume a pack."""
+        with client.translated(), contextlib.closing(_PackFile(request.pack, tally)) as pack:
+            if wants:
+                with tally.attempt():
+                    client.fetch(remote, wants, haves, pack.write, options)
+
+    retries.run(download)
 
     warning = ""
     if isinstance(request, FetchAll):
         # Without the tally, so that refs which stay behind cannot exceed imports.bytes_max.
-        warning = other_refs_warning(SourceClient(manager, terms), remote, _IMPORTED)
+        warning = other_refs_warning(SourceClient(manager, terms), remote, _IMPORTED, retries)
 
     return Fetched(
         object_format=remote.object_format,

@@ -213,22 +213,17 @@ class SourceClient:
             yield from self._packets(response, *limit, has_bare_pack=is_bare)
 
     def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> dict[bytes, dict[str, object]]:
-        """Returns the download actions of those LFS files that the server would send, by id."""
+        """Returns the download actions of those LFS files that the server would send, by id.
+
+        It raises if the server reports an outage for any file, which must not pass for its lack.
+        """
         objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": "download", "transfers": ["basic"], "objects": objects}
         headers = {**AS_GIT_LFS, "Accept": source_lfs.TYPE, "Content-Type": source_lfs.TYPE}
         url = source_lfs.batch_url(self._terms.url)
         with self.translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
             found = source_lfs.objects_of(response).values()
-            links = {one.oid: one.actions and one.actions.download for one in found}
-            return {
-                bytes.fromhex(oid): {
-                    "href": link.href,
-                    "header": source_lfs.link_headers(self._terms, link.href, link.header or {}),
-                }
-                for oid, link in links.items()
-                if link
-            }
+            return source_lfs.downloads_for_reader(self._terms, found)
 
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
         return self.post(remote.url, body, len(body), is_v2=remote.is_v2)

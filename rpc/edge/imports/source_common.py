@@ -1,20 +1,26 @@
-"""What the process of an import uses for git and for LFS alike: connections, progress, failures."""
+"""What the process of an import uses for git and LFS alike: connections, failures, retries."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import dataclasses
 import json
 import re
 import socket
 import ssl
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from http.client import IncompleteRead, RemoteDisconnected
-from typing import Any, Self
 
 import urllib3
-from urllib3.exceptions import HTTPError, MaxRetryError, TimeoutError, URLSchemeUnknown
+from urllib3.exceptions import (
+    HTTPError,
+    MaxRetryError,
+    ProtocolError,
+    TimeoutError,
+    URLSchemeUnknown,
+)
 
 from quorepo.rpc.common.retry_after import retry_after_s
 from quorepo.rpc.edge.allowed_connections import AddressRefused, ProxyFailed, pool_manager
@@ -33,8 +39,10 @@ AS_GIT_LFS = {"User-Agent": f"git-lfs/quorepo-{__version__}"}
 
 _PROGRESS_INTERVAL_S = 0.5
 _CHARACTERS_SHOWN, _EXPLANATION_BYTES_MAX = 300, 16 * 1024
-_EXPLAINED = (402, 403, 413, 422, 429, 501, 507, 509)  # statuses with several causes
-_RETRIES = 4
+_EXPLAINED = (401, 402, 403, 410, 413, 422, 429, 501, 507, 509)  # statuses with several causes
+_LASTING_5XX = (501, 507, 509)  # not implemented, or over a quota
+_RETRIES, _IMPORT_LFS_RETRIES = 3, 8  # the latter is git-lfs's default
+_RETRY_S_MAX = 10.0  # as in git-lfs
 _SECRET_CHARACTERS_MIN = 8  # a shorter text, such as `git`, is a user's name
 _PAUSE_S = 60.0  # after a 429 that names no time; also the longest pause within an import
 _MIRROR_PAUSE_S_MAX = 2.0  # what a busy quorepo asks for
@@ -60,36 +68,64 @@ class Failed(Exception):
         self.wait_s = wait_s
         self.is_page = is_page
         self.serves_no_lfs = False
+        self.retry_after_s = 0.0  # unlike `wait_s`, only what the server has named
+        self.is_timeout = False
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the same request may succeed later."""
+        return self.kind in ("SourceDown", "Unreachable") and self.status not in _LASTING_5XX
 
 
-class _Patient(urllib3.Retry):
-    """An HTTP retry policy that gives up if the server asks for a long pause.
+@dataclasses.dataclass(frozen=True, slots=True)
+class Retries:
+    """A policy for retrying after transient failures, with exponential backoff.
 
-    The import would occupy one of the node's limited slots during the whole pause.
+    It gives up if the server asks for a pause above `wait_s_max`, because the request would occupy
+    one of the node's few slots meanwhile. For a mirror, that pause delays the next run instead.
     """
 
-    def get_retry_after(self, response: urllib3.BaseHTTPResponse) -> float:
-        return retry_after_s(response.headers)
+    count: int
+    first_pause_s: float
+    wait_s_max: float
+    after_timeouts: bool = False
 
-    def is_too_long(self, response: urllib3.BaseHTTPResponse) -> bool:
-        return _pause_s(response) > _PAUSE_S
+    @classmethod
+    def of(cls, terms: Terms, *, is_mirror: bool, is_lfs: bool = False) -> Retries:
+        """Returns a request's policy. Mirrors give up early: readers wait, and a run follows."""
+        if is_mirror:
+            return cls(_RETRIES, terms.first_retry_s, _MIRROR_PAUSE_S_MAX)
+        if is_lfs:
+            return cls(_IMPORT_LFS_RETRIES, terms.first_retry_s, _PAUSE_S, after_timeouts=True)
+        return cls(_RETRIES, terms.first_retry_s, _PAUSE_S)
 
-    def increment(self, *arguments: Any, **named: Any) -> Self:
-        response = named.get("response")
-        if response is not None and self.is_too_long(response):
-            raise MaxRetryError(named["_pool"], "")  # the caller then gets the response
-        return super().increment(*arguments, **named)
+    def covers(self, failed: Failed) -> bool:
+        """Returns whether a failure is worth a retry."""
+        if failed.is_timeout:
+            return self.after_timeouts
+        return failed.is_transient and failed.wait_s <= self.wait_s_max
+
+    def pause_s(self, retried: int, retry_after_s: float) -> float:
+        """Returns the pause before the retry that follows `retried` earlier ones."""
+        backoff_s = min(self.first_pause_s * (1 << retried), _RETRY_S_MAX)
+        return max(backoff_s, retry_after_s)
+
+    def run[T](self, request: Callable[[], T]) -> T:
+        """Calls an idempotent `request` until it succeeds. Raises its last Failed."""
+        retried = 0
+        while True:
+            try:
+                return request()
+            except Failed as failed:
+                if retried == self.count or not self.covers(failed):
+                    raise
+                time.sleep(self.pause_s(retried, failed.retry_after_s))
+            retried += 1
 
 
-class _Hasty(_Patient):
-    """The retry policy of mirrors, which accepts only short pauses.
-
-    A longer pause delays the mirror's next run instead. Between runs the mirror occupies no slot,
-    and its status shows the pause.
-    """
-
-    def is_too_long(self, response: urllib3.BaseHTTPResponse) -> bool:
-        return _pause_s(response) > _MIRROR_PAUSE_S_MAX
+def is_transient_status(status: int) -> bool:
+    """Returns whether an HTTP status reports an overload or an outage."""
+    return status in (408, 429) or (status >= 500 and status not in _LASTING_5XX)
 
 
 def _pause_s(response: urllib3.BaseHTTPResponse) -> float:
@@ -105,11 +141,22 @@ class Tally:
         self._reported_at = 0.0
         self.received = 0
         self.objects = 0
+        self._discarded = 0  # bytes of failed attempts
+
+    @contextlib.contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Counts the bytes of a block that fails as progress, but not against the limit."""
+        before = self.received
+        try:
+            yield
+        except Failed:
+            self._discarded += self.received - before
+            raise
 
     def add(self, count: int) -> None:
         """Counts received bytes and reports progress. Raises Failed above imports.bytes_max."""
         self.received += count
-        if self.received > self._bytes_max:
+        if self.received - self._discarded > self._bytes_max:
             raise Failed(
                 "LimitExceeded",
                 f"the source sent more than imports.bytes_max ({self._bytes_max} bytes)",
@@ -132,15 +179,6 @@ def connections(terms: Terms) -> urllib3.PoolManager:
     )
 
 
-def patient(terms: Terms, statuses: Collection[int], *, is_mirror: bool) -> urllib3.Retry:
-    """Returns a retry policy that repeats a request a few times after one of these statuses."""
-    rule = _Hasty if is_mirror else _Patient
-    return rule(
-        total=None, connect=0, read=0, other=0, redirect=terms.redirects_max, status=_RETRIES,
-        status_forcelist=statuses, allowed_methods=None, backoff_factor=1, raise_on_status=False,
-    )  # fmt: skip
-
-
 def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed:
     """Converts an error of urllib3 into a Failed that names its cause."""
     for seen in _wrapped(error):
@@ -158,11 +196,15 @@ def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed
             )
         if isinstance(seen, TimeoutError):
             words = f"{host} sent nothing for {idle_timeout_s:g} s (imports.idle_timeout_s)"
-            return Failed("Unreachable", words)
+            failed = Failed("Unreachable", words)
+            failed.is_timeout = True
+            return failed
         if isinstance(seen, ssl.SSLCertVerificationError):
             words = f"the certificate of {host} is not trusted: {seen.verify_message}"
             return Failed("SourceFailed", f"{words}; imports.ca_file may name other CAs")
-        if isinstance(seen, IncompleteRead | RemoteDisconnected):
+        # urllib3 finds the end of a truncated chunked body when it parses the next chunk's size.
+        is_truncated = isinstance(error, ProtocolError) and isinstance(seen, ValueError)
+        if is_truncated or isinstance(seen, IncompleteRead | RemoteDisconnected | ssl.SSLEOFError):
             return Failed("SourceDown", f"{host} closed the connection before its answer ended")
         if isinstance(seen, OSError) and seen.strerror:
             return Failed(_kind_of(seen), f"{host} can't be reached: {seen.strerror}")
@@ -197,8 +239,11 @@ def refusal(
         message += f", and needs a pause of {wait_s:.0f} s"
     if may_quote and status in _EXPLAINED and (said := in_one_line(terms, _explanation(response))):
         message += f": {said}"
-    kind: FailureKind = "SourceDown" if wait_s or status >= 500 else "SourceFailed"
-    return Failed(kind, message, status=status, wait_s=wait_s)
+    is_down = wait_s or status >= 500 or is_transient_status(status)
+    kind: FailureKind = "SourceDown" if is_down else "SourceFailed"
+    failed = Failed(kind, message, status=status, wait_s=wait_s)
+    failed.retry_after_s = retry_after_s(response.headers)
+    return failed
 
 
 def _explanation(response: urllib3.BaseHTTPResponse) -> bytes:

@@ -3,6 +3,8 @@
 It asks only the LFS API below the source's own URL. The links in the answer may lead anywhere, so
 they pass the same address checks, and the import's credential stays with the source's origin. A
 link may hold a secret, and no message shows it. The receiver checks each file's hash.
+
+As in git-lfs, a batch goes in rounds: each asks for new links to the files that have failed so far.
 """
 
 from __future__ import annotations
@@ -10,10 +12,11 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any, BinaryIO
+from urllib.parse import parse_qs
 
 import msgspec
 import urllib3
@@ -24,17 +27,20 @@ from quorepo.rpc.common.retry_after import retry_after_s
 from quorepo.rpc.edge.imports.source_common import (
     AS_GIT_LFS,
     Failed,
+    Retries,
     Tally,
     connections,
     failure_of,
     in_one_line,
-    patient,
+    is_transient_status,
     refusal,
+    report,
 )
 from quorepo.rpc.edge.imports.source_messages import (
     FindLackedLfs,
     LfsReason,
     LfsTransferred,
+    LocalLfsFile,
     ProgressReport,
     Terms,
     TransferLfs,
@@ -45,8 +51,8 @@ _THREADS = 4
 _STACK_BYTES = 1024 * 1024  # stacks count for imports.memory_bytes_max
 _ANSWER_BYTES_MAX = 8 * 1024 * 1024
 _PIECE_BYTES = 256 * 1024
-_BUSY = (429, 502, 503, 504)
 _GONE = (404, 410)
+_EXPIRED = (400, 401, 403, *_GONE)  # what various servers answer to an expired link
 # LFS is unknown, switched off or over its quota there, so a retry would not help.
 _NOT_SERVED = (*_GONE, 402, 403, 405, 406, 422, 501, 507, 509)
 
@@ -71,12 +77,30 @@ class _Actions(msgspec.Struct):
 
 class _Object(msgspec.Struct):
     oid: str
+    authenticated: bool | None = None  # its links need no credential
     actions: _Actions | None = None
+    links: _Actions | None = msgspec.field(default=None, name="_links")  # the former name
     error: _Problem | None = None
+
+    @property
+    def offered(self) -> _Actions:
+        return self.actions or self.links or _Actions()
 
 
 class _Answer(msgspec.Struct):
     objects: list[_Object]
+
+
+class _LinkRefused(Failed):
+    """Raised for a status that an expired link may get, so that only a new link can tell."""
+
+
+class _FileRefused(Failed):
+    """Raised when a batch's answer has no download link for a file, or the content is wrong."""
+
+    def __init__(self, reason: LfsReason) -> None:
+        super().__init__("SourceFailed", reason.words)
+        self.reason = reason
 
 
 def transfer_files(
@@ -84,28 +108,35 @@ def transfer_files(
 ) -> LfsTransferred:
     """Downloads or uploads the request's LFS files.
 
-    A download raises Failed only for a cause that the next batch would meet too. A link's request
-    for a pause is part of the result, so that the files that came are kept. In an upload, any
-    failure raises.
+    A download's failures are part of the result, so that the files that came are kept. An upload
+    raises Failed.
     """
     tally = Tally(sys.maxsize, send)
     batch = _Batch(terms, request, tally)
     threading.stack_size(_STACK_BYTES)
     threads = ThreadPoolExecutor(_THREADS)
 
+    failure = None
     try:
-        with batch.translating_errors():
-            found = batch.ask(
-                [{"oid": file.oid.hex(), "size": file.size} for file in request.files]
-            )
-            move = batch.put if request.is_upload else batch.get
-            moved = threads.map(
-                lambda file: move(found.get(file.oid.hex()), file.size, file.path), request.files
-            )
-            reasons = list(moved)  # waits for the threads
-        return LfsTransferred(reasons, tally.received, batch.pause)
+        batch.run(threads)
+    except Failed as failed:
+        failure = failed
     finally:
         threads.shutdown(wait=False, cancel_futures=True)
+
+    if request.is_upload and (failed_upload := failure or next(iter(batch.failed.values()), None)):
+        raise failed_upload
+    reasons = [_reason(batch.failed.get(file)) for file in request.files]
+    return LfsTransferred(reasons, tally.received, report(terms, failure) if failure else None)
+
+
+def _reason(failed: Failed | None) -> LfsReason:
+    if failed is None:
+        return LfsReason()
+    if isinstance(failed, _FileRefused):
+        return failed.reason
+    is_gone = isinstance(failed, _LinkRefused) and failed.status in _GONE
+    return LfsReason(str(failed), is_gone, is_gone, failed.is_transient)
 
 
 def find_lacked(terms: Terms, request: FindLackedLfs) -> list[bytes]:
@@ -115,30 +146,122 @@ def find_lacked(terms: Terms, request: FindLackedLfs) -> list[bytes]:
     """
     offer = TransferLfs([], is_mirror=True, is_upload=True)
     batch = _Batch(terms, offer, Tally(0, lambda _: None))
-    with batch.translating_errors():
-        found = batch.ask([{"oid": oid.hex(), "size": size} for oid, size in request.files])
+    found = batch.ask(request.files)
     return [oid for oid, _ in request.files if not _is_stored(found.get(oid.hex()))]
 
 
 def _is_stored(found: _Object | None) -> bool:
     """Returns whether the answer to an offered upload says that the server has the file."""
-    return not (found is None or found.error or (found.actions and found.actions.upload))
+    return not (found is None or found.error or found.offered.upload)
+
+
+def _check_outage(terms: Terms, found: _Object | None) -> None:
+    """Raises a transient Failed if a batch's answer reports an outage for this file."""
+    if found and found.error and is_transient_status(found.error.code):
+        words = f"{parse_url(terms.url).host} has a fault at an LFS file"
+        code = max(found.error.code, 500)  # one file's 429 says nothing about the credential
+        raise Failed("SourceDown", f"{words} {_describe(terms, found.error)}", status=code)
+
+
+def _describe(terms: Terms, problem: _Problem) -> str:
+    said = in_one_line(terms, str(problem.message or "").encode())
+    return f"({problem.code}): {said}" if said else f"({problem.code})"
 
 
 class _Batch:
-    """Sends one LFS batch request to another server, and transfers its files."""
+    """Sends LFS batch requests to another server, and transfers their files."""
 
     def __init__(self, terms: Terms, request: TransferLfs, tally: Tally) -> None:
         self._terms = terms
         self._request = request
         self._tally = tally
         self._lock = threading.Lock()  # of the tally, which writes frames
-        self._url = batch_url(terms.url)
-        self.host = str(parse_url(terms.url).host)
-        self.pause: tuple[str, float] | None = None  # the words and the seconds
+        self._retries = Retries.of(terms, is_mirror=request.is_mirror, is_lfs=True)
+        # urllib3 would otherwise act on `Retry-After` by itself.
+        self._redirects = urllib3.Retry(
+            total=None, connect=0, read=0, other=0, redirect=terms.redirects_max,
+            respect_retry_after_header=False,
+        )  # fmt: skip
+        self._host = str(parse_url(terms.url).host)
+        self._halt: Failed | None = None  # the rest of the round fails with it, without a request
+        self._challenged: set[str] = set()  # the starts of links that have asked for a credential
+        # The last failure of each file that has not been transferred.
+        self.failed = dict.fromkeys(request.files, Failed("SourceFailed", "it was not tried"))
+
+    def run(self, threads: ThreadPoolExecutor) -> None:
+        """Transfers the files, and leaves the failures of single files in `failed`.
+
+        Raises Failed for a cause that the next batch would meet too.
+        """
+        pending = list(self.failed)
+        retried = 0
+        is_first = True
+        while pending:
+            has_progress = self._round(threads, pending)
+
+            # Links may expire during other transfers, so only the refusal of a new one is final.
+            # For the same reason, a round that transfers any file uses up no retry.
+            may_have_expired = is_first or has_progress
+            retried = 0 if has_progress else retried
+            is_first = False
+            pending = [file for file in pending if self._may_pass(file, may_have_expired)]
+            if not pending or retried == self._retries.count:
+                break
+
+            retry_after_s = max(self.failed[file].retry_after_s for file in pending)
+            time.sleep(self._retries.pause_s(retried, retry_after_s))
+            retried += 1
+
+        has_none = len(self.failed) == len(set(self._request.files))
+        for failed in self.failed.values():
+            is_unreachable = failed.is_transient and not failed.status
+            if failed.wait_s or (has_none and is_unreachable):
+                raise failed
+
+    def _may_pass(self, file: LocalLfsFile, may_have_expired: bool) -> bool:
+        failed = self.failed.get(file)
+        if isinstance(failed, _LinkRefused):
+            return may_have_expired
+        return failed is not None and self._retries.covers(failed)
+
+    def _round(self, threads: ThreadPoolExecutor, files: list[LocalLfsFile]) -> bool:
+        """Tries each file once with a new link. Returns whether any was transferred."""
+        found = self.ask([(file.oid, file.size) for file in files])
+        self._halt = None
+        outcomes = list(threads.map(lambda one: self._try(found.get(one.oid.hex()), one), files))
+
+        for file, failed in zip(files, outcomes, strict=True):
+            if failed:
+                self.failed[file] = failed
+            else:
+                del self.failed[file]
+
+        for failed in filter(self._ends_batch, filter(None, outcomes)):
+            raise failed
+        return None in outcomes
+
+    def _ends_batch(self, failed: Failed) -> bool:
+        """Returns whether a file's failure is a long pause, or one like a forbidden address."""
+        is_of_one_file = isinstance(failed, _FileRefused) or failed.status or failed.is_transient
+        return failed.wait_s > self._retries.wait_s_max or not is_of_one_file
+
+    def _try(self, found: _Object | None, file: LocalLfsFile) -> Failed | None:
+        if self._halt:
+            return self._halt
+        move = self._put if self._request.is_upload else self._get
+        try:
+            with self._translating_errors():
+                _check_outage(self._terms, found)
+                move(found, file)
+        except Failed as failed:
+            # Each further file would wait as long, or count as one more failed login.
+            if failed.wait_s or failed.is_timeout or failed.status == 401:
+                self._halt = failed
+            return failed
+        return None
 
     @contextlib.contextmanager
-    def translating_errors(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         """Raises Failed for an error of the network, of a link or of the server's answer."""
         try:
             yield
@@ -147,124 +270,196 @@ class _Batch:
                 "SourceNotAllowed", "an LFS link has a scheme that is not allowed"
             ) from None
         except msgspec.MsgspecError, ValueError, RecursionError:  # whose words may quote a link
-            raise Failed("SourceFailed", f"the LFS answer of {self.host} is malformed") from None
+            raise Failed("SourceFailed", f"the LFS answer of {self._host} is malformed") from None
         except (HTTPError, OSError) as error:
             raise failure_of(error, "the source's LFS server", self._terms.idle_timeout_s) from None
 
-    def ask(self, objects: list[dict[str, Any]]) -> dict[str, _Object]:
+    def ask(self, files: Iterable[tuple[bytes, int]]) -> dict[str, _Object]:
+        """Sends a batch request for these ids and sizes, with retries. Raises Failed."""
         operation = "upload" if self._request.is_upload else "download"
+        objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": operation, "transfers": ["basic"], "objects": objects}
-        headers = {"Accept": TYPE, "Content-Type": TYPE}
-        with self._open("POST", self._url, headers, msgspec.json.encode(body)) as response:
+        return self._retries.run(lambda: self._ask_once(msgspec.json.encode(body)))
+
+    def _ask_once(self, body: bytes) -> dict[str, _Object]:
+        url = batch_url(self._terms.url)
+        headers = _with_credential(self._terms, {"Accept": TYPE, "Content-Type": TYPE})
+        with self._translating_errors(), self._open("POST", url, headers, body) as response:
             status = response.status
             is_page = status == 200 and "text/html" in response.headers.get("Content-Type", "")
             if status != 200 or is_page:
                 verb = "refuses" if status in (401, 403) else "serves no"
-                is_outage = status >= 500 and status not in _NOT_SERVED
-                words = "" if is_outage else f"{self.host} {verb} LFS there"
-                failed = refusal(self._terms, response, self.host, words)
+                words = "" if is_transient_status(status) else f"{self._host} {verb} LFS there"
+                failed = refusal(self._terms, response, self._host, words)
                 if not retry_after_s(response.headers):
                     failed.serves_no_lfs = is_page or status in _NOT_SERVED
                 raise failed
             return objects_of(response)
 
-    def get(self, found: _Object | None, size: int, path: Path) -> LfsReason:
-        """Downloads one file, unless the server has asked for a pause."""
-        if self.pause:
-            return LfsReason(self.pause[0])
-        link = found and found.actions and found.actions.download
-        if not link:
+    def _get(self, found: _Object | None, file: LocalLfsFile) -> None:
+        """Downloads one file. Raises Failed."""
+        link = found and found.offered.download
+        if not (found and link):
             problem = found.error if found and found.error else _Problem(404)
             verb = "lacks" if problem.code in _GONE else "refuses"
             is_lacked = bool(found and found.error) and problem.code in _GONE
-            words = f"the source {verb} a file {self._describe(problem)}"
-            return LfsReason(words, problem.code in _NOT_SERVED, is_lacked)
-        with self._open("GET", link.href, link.header or {}) as response, open(path, "wb") as file:
+            words = f"the source {verb} a file {_describe(self._terms, problem)}"
+            raise _FileRefused(LfsReason(words, problem.code in _NOT_SERVED, is_lacked))
+
+        headers = _own_headers(self._terms, link)
+        with self._follow("GET", found, link, headers) as response, open(file.path, "wb") as target:
             if response.status != 200:
-                failed = self._link_refusal(response, "a download failed")
-                if failed.wait_s:
-                    self.pause = str(failed), failed.wait_s
-                # A link's 403 may only mean that it has expired.
-                is_gone = response.status in _GONE
-                return LfsReason(str(failed), is_gone, is_gone)
+                raise self._link_refusal(response, link, "a download failed")
             for piece in response.stream(_PIECE_BYTES):
-                if file.tell() + len(piece) > size:
-                    return LfsReason("the source sends more bytes than a pointer says")
-                file.write(piece)
+                if target.tell() + len(piece) > file.size:
+                    words = "the source sends more bytes than a pointer says"
+                    raise _FileRefused(LfsReason(words))
+                target.write(piece)
                 with self._lock:
                     self._tally.add(len(piece))
-        return LfsReason()
 
-    def put(self, found: _Object | None, size: int, path: Path) -> LfsReason:
+            # Without a length, the end of a lost connection looks like the end of the file.
+            if target.tell() < file.size and response.length_remaining is None:
+                words = "the source sends fewer bytes than a pointer says"
+                raise Failed("SourceDown", words, status=200)
+
+    def _put(self, found: _Object | None, file: LocalLfsFile) -> None:
         """Uploads a file. No link means that the server has it already. Raises Failed."""
         if found is None or found.error:
-            cause = self._describe(found.error) if found and found.error else "(no answer)"
-            raise Failed("SourceFailed", f"{self.host} refuses an LFS file {cause}")
-        actions = found.actions or _Actions()
-        if actions.upload:
-            asked = {"oid": found.oid, "size": size}
-            with open(path, "rb") as file:
-                is_sure = self._deliver(
-                    "PUT", actions.upload, "application/octet-stream", file, size
-                )
-            if not (is_sure or _is_stored(self.ask([asked]).get(found.oid))):
-                raise Failed("SourceFailed", f"{self.host} did not store an LFS file (409)")
-            if actions.verify:
-                body = msgspec.json.encode(asked)
-                self._deliver("POST", actions.verify, TYPE, body, len(body))
-        return LfsReason()
+            cause = _describe(self._terms, found.error) if found and found.error else "(no answer)"
+            raise Failed("SourceFailed", f"{self._host} refuses an LFS file {cause}")
+        upload, verify = found.offered.upload, found.offered.verify
+        if not upload:
+            return
 
-    def _describe(self, problem: _Problem) -> str:
-        said = in_one_line(self._terms, str(problem.message or "").encode())
-        return f"({problem.code}): {said}" if said else f"({problem.code})"
+        with open(file.path, "rb") as content:
+            kind = "application/octet-stream"
+            is_sure = self._deliver("PUT", found, upload, kind, content, file.size)
+        if not (is_sure or _is_stored(self.ask([(file.oid, file.size)]).get(found.oid))):
+            raise Failed("SourceDown", f"{self._host} did not store an LFS file (409)", status=409)
+
+        if verify:  # it has its own retries, because the next round may offer no action at all
+            body = msgspec.json.encode({"oid": found.oid, "size": file.size})
+            self._retries.run(lambda: self._deliver("POST", found, verify, TYPE, body, len(body)))
 
     def _deliver(
-        self, method: str, link: _Link, kind: str, body: bytes | BinaryIO, size: int
+        self, method: str, found: _Object, link: _Link, kind: str, body: bytes | BinaryIO, size: int
     ) -> bool:
         """Sends a body. Returns False if only another batch can tell whether it was stored."""
         headers = {"content-type": kind, "accept": TYPE}
-        headers |= {name.lower(): value for name, value in (link.header or {}).items()}
+        headers |= _own_headers(self._terms, link)
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
         headers["content-length"] = str(size)
-        with self._open(method, link.href, headers, body) as response:
-            if (method, response.status) == ("PUT", 409):  # a slow quorepo begins its answer so
-                response.read(_ANSWER_BYTES_MAX)  # keepalives, until the upload has ended
+        with self._translating_errors(), self._follow(method, found, link, headers, body) as answer:
+            if (method, answer.status) == ("PUT", 409):  # a slow quorepo begins its answer so
+                answer.read(_ANSWER_BYTES_MAX)  # keepalives, until the upload has ended
                 return False
-            if response.status // 100 != 2:
-                raise self._link_refusal(response, "an LFS upload failed")
+            if answer.status // 100 != 2:
+                raise self._link_refusal(answer, link, "an LFS upload failed")
         return True
 
-    def _link_refusal(self, response: urllib3.BaseHTTPResponse, words: str) -> Failed:
-        """The failure without the server's words, which may quote the link."""
-        return refusal(self._terms, response, self.host, words, may_quote=False)
+    def _link_refusal(self, response: urllib3.BaseHTTPResponse, link: _Link, words: str) -> Failed:
+        """Returns the failure without the server's words, which may quote the link."""
+        terms = self._terms
+        failed = refusal(terms, response, self._host, words, may_quote=False)
+        if failed.status not in _EXPIRED or failed.wait_s:
+            return failed
+
+        message = str(failed)
+        has_own = "authorization" in _own_headers(terms, link)
+        if failed.status == 401 and terms.authorization and not (has_own or _is_home(terms, link)):
+            message += (
+                f": its link leads to {parse_url(link.href).netloc}, "
+                "and the credential goes only to the URL's own origin"
+            )
+        return _LinkRefused(failed.kind, message, status=failed.status)
+
+    @contextlib.contextmanager
+    def _follow(
+        self,
+        method: str,
+        found: _Object,
+        link: _Link,
+        headers: dict[str, str],
+        body: bytes | BinaryIO | None = None,
+    ) -> Iterator[urllib3.BaseHTTPResponse]:
+        """Sends a link's request. Like git-lfs, it adds the credential only where it was asked for.
+
+        A bucket refuses a presigned link that comes with a credential.
+        """
+        terms, start = self._terms, link.href.partition(found.oid)[0]
+        may_add = _may_add_credential(terms, found, link)
+        is_api = link is found.offered.verify or _is_below_api(terms, link)
+
+        if not (may_add and (is_api or start in self._challenged)):
+            with self._open(method, link.href, headers, body) as response:
+                if not (may_add and response.status == 401):
+                    yield response
+                    return
+            self._challenged.add(start)
+            if not (body is None or isinstance(body, bytes)):
+                body.seek(0)
+
+        with self._open(method, link.href, _with_credential(terms, headers), body) as response:
+            yield response
 
     def _open(
         self, method: str, url: str, headers: dict[str, str], body: bytes | BinaryIO | None = None
     ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
-        """Sends a request, with the credential only if it goes to the source's origin.
-
-        urllib3 drops `Authorization` when a redirect leaves the origin.
-        """
-        headers = link_headers(self._terms, url, headers)
+        """Sends a request. urllib3 drops `Authorization` when a redirect leaves the origin."""
         if not hasattr(_own, "connections"):
             _own.connections = connections(self._terms)
-        if "user-agent" not in map(str.lower, headers):
+        if "user-agent" not in headers:
             headers = headers | AS_GIT_LFS
-        retries = patient(self._terms, _BUSY, is_mirror=self._request.is_mirror)
         response = _own.connections.request(
-            method, url, headers=headers, body=body, retries=retries, preload_content=False
+            method, url, headers=headers, body=body, retries=self._redirects, preload_content=False
         )
         return contextlib.closing(response)
 
 
-def link_headers(terms: Terms, url: str, headers: dict[str, str]) -> dict[str, str]:
-    """Returns a link's headers, with the credential only if it leads to the source's origin."""
-    credential = terms.authorization
-    if credential and origin_of(url) != origin_of(terms.url):  # a source may echo it in a link
-        return {name: value for name, value in headers.items() if credential not in value}
-    if credential and "authorization" not in map(str.lower, headers):
-        return {**headers, "Authorization": credential}
-    return headers
+def downloads_for_reader(terms: Terms, found: Iterable[_Object]) -> dict[bytes, dict[str, object]]:
+    """Returns the download actions to pass on to a cache's reader, by file id.
+
+    Raises Failed if the server reports an outage for a file.
+    """
+    actions: dict[bytes, dict[str, object]] = {}
+    for one in found:
+        _check_outage(terms, one)
+        if link := one.offered.download:
+            headers = _own_headers(terms, link)
+            # The reader cannot answer a 401, so a link gets the credential unless it may be signed.
+            is_unsigned = _is_below_api(terms, link) or not parse_url(link.href).query
+            if is_unsigned and _may_add_credential(terms, one, link):
+                headers = _with_credential(terms, headers)
+            actions[bytes.fromhex(one.oid)] = {"href": link.href, "header": headers}
+    return actions
+
+
+def _own_headers(terms: Terms, link: _Link) -> dict[str, str]:
+    """Returns a link's headers in lower case, without a credential echoed for another origin."""
+    headers = {name.lower(): value for name, value in (link.header or {}).items()}
+    if not terms.authorization or _is_home(terms, link):
+        return headers
+    return {name: value for name, value in headers.items() if terms.authorization not in value}
+
+
+def _may_add_credential(terms: Terms, found: _Object, link: _Link) -> bool:
+    """Returns whether a link leads to the source's origin, and has no authorization of its own."""
+    has_token = "token" in parse_qs(parse_url(link.href).query or "")
+    has_own = found.authenticated or has_token or "authorization" in _own_headers(terms, link)
+    return bool(terms.authorization) and _is_home(terms, link) and not has_own
+
+
+def _with_credential(terms: Terms, headers: dict[str, str]) -> dict[str, str]:
+    return (headers | {"Authorization": terms.authorization}) if terms.authorization else headers
+
+
+def _is_home(terms: Terms, link: _Link) -> bool:
+    return origin_of(link.href) == origin_of(terms.url)
+
+
+def _is_below_api(terms: Terms, link: _Link) -> bool:
+    return link.href.startswith(f"{api_url(terms.url)}/")
 
 
 def api_url(url: str) -> str:

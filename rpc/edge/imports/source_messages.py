@@ -33,6 +33,7 @@ class Terms:
     redirects_max: int
     idle_timeout_s: float
     memory_bytes_max: int
+    first_retry_s: float  # the pause before a request's first retry, which then doubles
 
 
 class SourceRequest[T](Struct, tag=True, forbid_unknown_fields=True):
@@ -101,6 +102,7 @@ class SendPush(SourceRequest[PushVerdicts]):
     commands: list[tuple[bytes, bytes, bytes]]  # ref, old id and new id; at least one
     capabilities: list[str]
     pack: Path | None = None  # None: all commands are deletions
+    may_resend: bool = True  # once, after a transient failure
 
 
 class LocalLfsFile(NamedTuple):
@@ -117,6 +119,7 @@ class LfsReason(NamedTuple):
     words: str = ""
     is_lasting: bool = False  # a retry would not help
     is_lacked: bool = False  # the server says that it does not have the file
+    is_transient: bool = False  # an outage, which outlasted the retries
 
 
 class LfsTransferred(Struct):
@@ -124,7 +127,7 @@ class LfsTransferred(Struct):
 
     reasons: list[LfsReason]  # one for each file, in the request's order
     received: int  # bytes
-    pause: tuple[str, float] | None  # the message and the seconds, if a link asked for a pause
+    failure: FailureReport | None  # it ended the batch, and the next one would meet it too
 
 
 class TransferLfs(SourceRequest[LfsTransferred]):

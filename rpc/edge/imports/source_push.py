@@ -5,11 +5,15 @@ Owns the two requests of a push and the bounds of their answers. Must not know w
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import os
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from quorepo.rpc.edge.imports.source_client import SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed, connections, in_one_line
+from quorepo.rpc.edge.imports.source_common import Failed, Retries, connections, in_one_line
 from quorepo.rpc.edge.imports.source_messages import PushListing, PushVerdicts, SendPush, Terms
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
 from quorepo.storage.git.protocol.receive_pack import Ng, Unknown, parse_report
@@ -21,8 +25,8 @@ _PIECE_BYTES = 256 * 1024
 def list_for_push(terms: Terms) -> PushListing:
     """Lists the remote's refs and capabilities. Raises Failed."""
     client = _client(terms)
+    remote = Retries.of(terms, is_mirror=True).run(client.discover)
     with client.translated():
-        remote = client.discover()
         _, refs = client.listing(remote, ())
 
     offers = (b"=".join(filter(None, pair)) for pair in remote.capabilities.items())
@@ -34,7 +38,32 @@ def list_for_push(terms: Terms) -> PushListing:
 
 
 def send_push(terms: Terms, push: SendPush) -> PushVerdicts:
-    """Sends a push, and returns the remote's verdict on each ref. Raises Failed."""
+    """Sends a push, and returns the remote's verdict on each ref. Raises Failed.
+
+    A push whose answer is lost may have been applied, so a new listing says what is left to send.
+    The remote compares the old values again, so the retry overwrites no work of others.
+    """
+    attempts = itertools.count()
+    retries = dataclasses.replace(Retries.of(terms, is_mirror=True), count=int(push.may_resend))
+    return retries.run(lambda: (_send_rest if next(attempts) else _send_once)(terms, push))
+
+
+def _send_rest(terms: Terms, push: SendPush) -> PushVerdicts:
+    """Sends the commands whose new value the remote does not have."""
+    theirs = dict(list_for_push(terms).refs)
+    rest = [
+        (name, old, new)
+        for name, old, new in push.commands
+        if theirs.get(name, bytes(len(new))) != new
+    ]
+    verdicts = _send_once(terms, replace(push, commands=rest)) if rest else PushVerdicts([], "")
+
+    reasons = dict(zip((name for name, _old, _new in rest), verdicts.refused, strict=True))
+    refused = [reasons.get(name, "") for name, _old, _new in push.commands]
+    return PushVerdicts(refused, verdicts.said)
+
+
+def _send_once(terms: Terms, push: SendPush) -> PushVerdicts:
     client = _client(terms)
     with client.translated():
         answer = _post(client, push)

@@ -529,7 +529,11 @@ class CacheRead:
                 **{file.oid: Unavailable(why) for file, why in reasons.items()},
                 **passed,
             }
-        return {}
+
+        # The forge is down, so nobody can tell whether it has the files that are not stored.
+        here = await sizes(await self._view(), [file.oid for file in asked])
+        down = Unavailable(f"the cache does not have this LFS file; {self.warning.strip()}")
+        return {file.oid: down for file in asked if file.oid not in here}
 
     async def _stores(self, files: Collection[LfsFile]) -> bool:
         """Finds space for LFS files. Returns False if the reader is to get them from the forge."""

@@ -43,6 +43,7 @@ async def stream_fetch(
     """Yields the negotiation, and then the pack in the client's frames. Raises as `Session`."""
     loop, buffer_slots = asyncio.get_running_loop(), threading.Semaphore(_BUFFERED_MAX)
     parts: asyncio.Queue[Negotiation | bytes | None] = asyncio.Queue()
+    has_begun = threading.Event()
 
     def read(client: SourceClient) -> None:
         with contextlib.closing(_answer(client, remote, request)) as answer:
@@ -50,10 +51,19 @@ async def stream_fetch(
                 while not buffer_slots.acquire(timeout=_POLL_S):
                     if client.cancelled.is_set():
                         return
+                has_begun.set()
                 loop.call_soon_threadsafe(parts.put_nowait, part)
 
-    run = sessions.run(mirror, "pass-through", read)
-    task = asyncio.create_task(asyncio.wait_for(run, sessions.config.timeout_s))
+    async def run() -> None:
+        """Retries once after a fault, unless the client has a part of the first answer."""
+        try:
+            await sessions.run(mirror, "pass-through", read)
+        except SourceFailed as error:
+            if has_begun.is_set() or error.wait_s or not error.is_outage:
+                raise
+            await sessions.run(mirror, "pass-through", read)
+
+    task = asyncio.create_task(asyncio.wait_for(run(), sessions.config.timeout_s))
     task.add_done_callback(lambda _task: parts.put_nowait(None))
     try:
         while (part := await parts.get()) is not None:

@@ -1,16 +1,41 @@
-"""Remembers the pauses that other servers have asked of this node with `Retry-After`."""
+"""Keeps a node from sending requests to a server that asks for a pause, or refuses a credential.
+
+GitLab bans an address after a few dozen failed logins in a row, so a stored credential that keeps
+getting 401 is sent only now and then. Some servers also answer 401 for a single repository. So the
+mirrors that worked at their last request are paused only by the refusals of such mirrors.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import time
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
+from cachetools import LRUCache
+
 from quorepo.rpc.edge.access.owners import owner_name
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.mirrors.records import Mirror
+
+_REFUSALS_MAX, _REFUSED_PAUSE_S = 3, 60.0
+_REMEMBERED_MAX = 100_000
+
+
+@dataclasses.dataclass(slots=True)
+class _Streak:
+    """The 401s that some of a credential's mirrors have got since its last success."""
+
+    count: int = 0
+    last_at: float = -math.inf  # monotonic
+
+    @property
+    def left_s(self) -> float:
+        if self.count < _REFUSALS_MAX:
+            return 0
+        return max(0, self.last_at + _REFUSED_PAUSE_S - time.monotonic())
 
 
 class Pauses:
@@ -18,15 +43,36 @@ class Pauses:
 
     def __init__(self) -> None:
         self._ends: dict[int, tuple[float, int]] = {}  # monotonic, with the answer's status
+        # By credential, and by whether the refused mirrors had worked until then.
+        self._streaks: LRUCache[tuple[int, bool], _Streak] = LRUCache(_REMEMBERED_MAX)
+        self._working: LRUCache[int, bool] = LRUCache(_REMEMBERED_MAX)  # by `_use`
+
+    def refused_s(self, mirror: Mirror) -> float:
+        """How long the mirror's credential is still withheld after 401s. No reader should wait."""
+        if not self._streaks:
+            return 0
+        kinds = (True,) if _use(mirror) in self._working else (True, False)
+        return max(self._streaks.get((_key(mirror), kind), _Streak()).left_s for kind in kinds)
 
     def left_s(self, mirror: Mirror) -> float:
-        """How long the mirror must still leave its server alone."""
+        """How long the server has asked the mirror to leave it alone."""
         pause = self._ends and self._ends.get(_key(mirror))
         return max(0, pause[0] - time.monotonic()) if pause else 0
 
     def end(self, mirror: Mirror) -> None:
         """Ends the pause, at an admin's request."""
         self._ends.pop(_key(mirror), None)
+        self._end_streaks(mirror)
+
+    def _end_streaks(self, mirror: Mirror) -> None:
+        for has_worked in True, False:
+            self._streaks.pop((_key(mirror), has_worked), None)
+
+    def _count_refusal(self, mirror: Mirror) -> None:
+        has_worked = self._working.pop(_use(mirror), False)
+        streak = self._streaks.setdefault((_key(mirror), has_worked), _Streak())
+        streak.count += 1
+        streak.last_at = time.monotonic()
 
     @contextlib.contextmanager
     def obeying(self, mirror: Mirror) -> Iterator[None]:
@@ -36,9 +82,16 @@ class Pauses:
             paused = SourceFailed.transient(words)
             paused.status, paused.wait_s = self._ends[_key(mirror)][1], left_s
             raise paused
+        if self.refused_s(mirror):
+            raise _withheld(mirror)
+
+        # A reader's own credential has a budget of refusals instead.
+        is_stored = mirror.record.authorization and not mirror.record.forge_decides
         try:
             yield
         except SourceFailed as error:
+            if is_stored and error.status == 401:
+                self._count_refusal(mirror)
             if error.wait_s:
                 now = time.monotonic()
                 self._ends = {key: end for key, end in self._ends.items() if end[0] > now}
@@ -47,6 +100,25 @@ class Pauses:
                     error.status,
                 )
             raise
+
+        if is_stored:
+            self._working[_use(mirror)] = True
+            self._end_streaks(mirror)
+
+
+def _withheld(mirror: Mirror) -> SourceFailed:
+    error = SourceFailed(
+        f"{mirror.source.host} keeps refusing the authorization (401), "
+        f"so it is tried only every {_REFUSED_PAUSE_S:g} s",
+        next_step="an admin can replace it with `quorepo mirror resume --authorization-file`",
+    )
+    error.status = 401
+    return error
+
+
+def _use(mirror: Mirror) -> int:
+    """Returns the key of what a mirror does with its credential."""
+    return hash((mirror.record.url, mirror.record.authorization, mirror.direction))
 
 
 def _key(mirror: Mirror) -> int:

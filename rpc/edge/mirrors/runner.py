@@ -396,15 +396,16 @@ class MirrorRunner:
         return turn.mirror.direction == PUSH and has_changed and not turn.failures
 
     def _sits_out_pause(self, turn: _Turn) -> bool:
-        """Returns whether a run should wait until the server's `Retry-After` has passed.
+        """Returns whether a run should wait until its credential's pause has passed.
 
-        A run that readers asked for waits only if the pause ends within their time. Otherwise it
-        fails.
+        A run that readers asked for waits only for a `Retry-After` that ends within their time.
+        Otherwise it fails.
         """
-        left_s, folder = self.permits.pauses.left_s(turn.mirror), turn.mirror.record.folder
+        pauses, folder = self.permits.pauses, turn.mirror.record.folder
+        left_s = pauses.left_s(turn.mirror)
         if turn.is_asked:
             return folder is not None and 0 < left_s < folder.wait_s
-        return left_s > 0
+        return left_s > 0 or pauses.refused_s(turn.mirror) > 0
 
     async def _tend(self, turn: _Turn) -> None:
         """Sweeps or expires the repository of a cache. Never raises."""

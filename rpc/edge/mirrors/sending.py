@@ -332,6 +332,7 @@ class _Transfer:
             await self.files.send(pointers, tips)
 
             request.pack = pack
+            request.may_resend = self._sizes.failure is None  # else its size is the likely cause
             reasons = await self._sizes.watch(size, self._reasons(request))
 
             # If the remote took new objects, the refs that did not fit may need less now.

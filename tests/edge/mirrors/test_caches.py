@@ -433,7 +433,7 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
         advance(old, files={"a.bin": pointer(content), ".gitattributes": "*.bin filter=lfs"})
         body = lfs.ask("GET", f"/{old.path}.git/{target}", headers=lfs.headers).body
         assert (content in body, b"sha256:" in body) == (True, False), body[:500]
-    assert sorted(sent) == sorted(files)
+    assert [each for each in sent if each != b"old"] == [b"new", b"raw", b"packed"]
     bundle = "repo", "bundle", old.path, str(tmp_path / "bundle")
     for command in bundle, ("mirror", "remove", f"{team}/"), ("mirror", "remove", old.path):
         done = cli_runner(tmp_path, endpoint)(*command, QUOREPO_TOKEN=TOKEN)

@@ -240,7 +240,7 @@ def test_git_lfs_has_the_credential_in_the_url_or_in_a_header(forge, old, tmp_pa
     for name, arguments in ("url", [forge.url()]), ("header", in_header):
         git("clone", *arguments, str(tmp_path / name), environment=with_git_lfs(version))
         assert (tmp_path / name / "a.bin").read_bytes() == LARGE
-    assert [path for path, _ in forge.seen].count("/file") == 1
+    assert [path for path, given in forge.seen if given].count("/file") == 1
 
 
 def test_the_forges_token_gets_no_other_right(api, forge, old, team):
@@ -593,7 +593,10 @@ def test_only_one_node_downloads_an_lfs_file(forge, monkeypatch):
     forge.hook = lambda h: h.path == "/file" and eventually(lambda: len(sharers) == 2) and False
     with ThreadPoolExecutor() as pool:
         codes = list(pool.map(lambda job: forge.lfs(job).codes("download", LARGE), (JOB, OTHER)))
-    assert (codes, [path for path, _ in forge.seen].count("/file")) == ([["link"]] * 2, 1)
+    assert (codes, [path for path, given in forge.seen if given].count("/file")) == (
+        [["link"]] * 2,
+        1,
+    )
 
 
 def test_outsiders_cannot_fill_the_disks(forge, old, client, team):

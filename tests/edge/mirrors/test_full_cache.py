@@ -361,6 +361,16 @@ def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_pas
         eventually(lambda: not cache.warning())
 
 
+def test_a_passed_fetch_is_retried_after_a_fault(cache, old):
+    cache.add(max_total_bytes=1)
+    assert cache.fetch("a")
+    faults, serve = [500], old.served.instead
+    old.served.instead = lambda it: (
+        not answer(it, faults.pop()) if faults and b"want " in it.body else serve(it)
+    )
+    assert (cache.fetch("a"), faults) == (True, [])
+
+
 def test_chosen_refs_are_not_passed_and_inherited_rules_are_named(cache):
     warning, narrowed = cache.add(refs=["main"], max_total_bytes=1, no_force=True).warnings
     assert "--no-force" in warning

@@ -201,7 +201,7 @@ def test_lfs_files_go_before_the_refs(pair, client, path):
 
 
 def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, monkeypatch):
-    node, errors = pair.node, [Unavailable("the link broke")]
+    node, errors = pair.node, [Unavailable("the link broke")] * 5  # one for the second run
     Lfs(node.address, path).upload(b"slow")
     pair.work.commit("large", {"a.bin": pointer(b"slow")})
     pair.push("main")
@@ -306,7 +306,7 @@ def test_a_long_history_goes_in_steps(pair, remote, how, monkeypatch):
     pair.push("main", "main:refs/tags/v1", *(f"main:b{number}" for number in range(15)))
     assert pair.send() == (17, {})
     assert list(pair.there().values()) == [tip] * 17
-    assert sum(uploads) < 3 * 60_000
+    assert sum(uploads) < (3 if how in ("git", 413) else 4) * 60_000  # an unclear one is resent
 
 
 def test_each_step_keeps_the_commits_of_the_remote(pair, remote, monkeypatch):
