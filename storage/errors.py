@@ -18,6 +18,7 @@
     │       ├── DamagedState     this node's copy of the rows that the request needs is damaged
     │       └── WorkerBug        a job raised an unexpected exception
     ├── AppliedBefore            it happened when the same request was first sent
+    ├── MoveUnfinished           a folder's move has begun, and then met a refusal
     ├── OutcomeUnknown           it may have happened; ask again with the same request id
     └── FatalError               this process must end (I/O error, damaged journal, a bug in apply)
         └── FailingEntry         apply raises for one entry (cluster/state/failing_entry.py)
@@ -246,6 +247,15 @@ class AppliedBefore(QuorepoError):
     http_status = 404
     reason = "APPLIED_BEFORE"
     conclusion = "applied"
+
+
+class MoveUnfinished(QuorepoError):
+    """Raised when a step of a folder's move is refused. A retry fails too until that is fixed."""
+
+    grpc_code = "FAILED_PRECONDITION"
+    http_status = 409
+    reason = "MOVE_UNFINISHED"
+    conclusion = "unknown"
 
 
 class OutcomeUnknown(QuorepoError):

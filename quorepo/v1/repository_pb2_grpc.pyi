@@ -44,7 +44,8 @@ class RepositoryServiceStub:
     """
     RenameRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]
     """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
-    the new path has a repository.
+    the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
+    steps; repeat the call after an interruption. See docs/renaming.md.
     """
     ForkRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]
     """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
@@ -108,7 +109,8 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     """
     RenameRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.RenameRepositoryRequest, _repository_pb2.RenameRepositoryResponse]  # type: ignore[assignment]
     """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
-    the new path has a repository.
+    the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
+    steps; repeat the call after an interruption. See docs/renaming.md.
     """
     ForkRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.ForkRepositoryRequest, _repository_pb2.ForkRepositoryResponse]  # type: ignore[assignment]
     """Creates a repository with the refs and the objects of another repository. It takes no disk space: the
@@ -199,7 +201,8 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.RenameRepositoryResponse, _abc.Awaitable[_repository_pb2.RenameRepositoryResponse]]:
         """Moves a repository to another path atomically; its id and its revision are unchanged. ALREADY_EXISTS when
-        the new path has a repository.
+        the new path has a repository. If both paths end with a slash, it moves a folder with its settings, in many
+        steps; repeat the call after an interruption. See docs/renaming.md.
         """
 
     @_abc_1.abstractmethod

@@ -109,6 +109,9 @@ class Attempts:
         Raises:
             ApiError: there is no next one.
         """
+        if error.reason == "MOVE_UNFINISHED":  # partly applied, and only the caller can fix it
+            raise error
+
         self._bad_disks += error.reason in _OF_ONE_DISK
         self._old_nodes += error.reason == "NODE_TOO_OLD"
         if "load" in error.metadata:

@@ -89,9 +89,14 @@ class Session:
             self._raise(path, revision)
 
     def moved(self, *paths: str) -> None:
-        """Forgets the revisions of these paths, which may now name another repository or none."""
+        """Forgets the revisions of these paths, which may now name another repository or none.
+
+        A final slash includes the paths in that folder.
+        """
+        folders = tuple(path for path in paths if path.endswith("/"))
         with self._lock:
-            for path in paths:
+            inside = [path for path in self._seen if path.startswith(folders)] if folders else []
+            for path in (*inside, *paths):
                 self._seen[path] = None
 
     def _raise(self, path: str, revision: common_pb2.Revision) -> None:

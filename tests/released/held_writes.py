@@ -82,6 +82,8 @@ class HeldWrites:
         admin.repositories.create("secret/app", expires_in_s=86400)
         with pytest.raises(errors.ApiError, match="needs level"):
             admin.repositories.rename("secret/app", "moved", keep_expiry=True)
+        with pytest.raises(errors.ApiError, match="folder cannot be moved yet"):
+            admin.repositories.rename("secret/", "elsewhere/")
         assert "will be deleted" in str(admin.repositories.rename("secret/app", "moved").warnings)
 
     def _inherit(self, admin: quorepo.Client) -> None:

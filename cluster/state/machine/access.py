@@ -20,6 +20,7 @@ from quorepo.cluster.state.machine.history_details import (
 from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
+from quorepo.cluster.state.machine.lookups.folder_moves import unmet
 from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL, SIGN_OUT_LEVEL
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
@@ -62,6 +63,8 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     if has_format(context.connection, RECOVERY_FORMAT):
         check_rows(context.connection, "access_unused")
         _write(context, "DELETE FROM access_unused")
+    if command.HasField("only_if") and (why := unmet(context.connection, command.only_if)):
+        return _exists(why)
     policy = command.set_policy
     is_setting = policy.record and policy.kind != MIRROR_STATE
     scope = policy.scope if is_setting else command.set_grant.scope
@@ -368,13 +371,29 @@ def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         if other is not None:
             return _exists(f"webhook {other} on {path!a} already has this URL")
 
-    key = (command.kind, command.scope, command.name)
+    key = (command.kind, command.moved_from or command.scope, command.name)
     if command.expected_digest not in (b"", hashlib.sha256(_record(context, *key)).digest()):
         return _exists(f"the {command.kind} on {path!a} was changed meanwhile; try again")
+
+    if command.moved_from:
+        if _record(context, WEBHOOK, command.scope, command.name):
+            return _exists(f"webhook {command.name!a} on {path!a} already exists")
+        _move_webhook(context, command)
 
     if command.record:
         return _store_policy(context, command)
     return _remove_policy(context, command, path)
+
+
+def _move_webhook(context: Context, command: access_pb2.SetPolicy) -> None:
+    """Takes a webhook's rows to another scope, so that its deliveries continue there."""
+    rows = "FROM policies WHERE kind = ? AND scope = ? AND name GLOB ?"
+    for kind in (WEBHOOK, WEBHOOK_CURSOR, WEBHOOK_SKIP, WEBHOOK_STATE):
+        check_rows(context.connection, "policies", kind, command.moved_from)
+        key = kind, command.moved_from, f"{command.name}*"
+        copy = f"INSERT OR REPLACE INTO policies SELECT kind, ?, name, record {rows}"
+        _write(context, copy, command.scope, *key)
+        _write(context, f"DELETE {rows}", *key)
 
 
 def _other_webhook_with_url(context: Context, command: access_pb2.SetPolicy) -> str | None:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quorepo/internal/v1/access.proto\x12\x13quorepo.internal.v1\"\xc4\x06\n\x0c\x43hangeAccess\x12\x30\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.AddUserH\x00\x12\x38\n\x0c\x64isable_user\x18\x02 \x01(\x0b\x32 .quorepo.internal.v1.DisableUserH\x00\x12\x36\n\x0bremove_user\x18\x03 \x01(\x0b\x32\x1f.quorepo.internal.v1.RemoveUserH\x00\x12<\n\x0e\x61\x64\x64_credential\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.AddCredentialH\x00\x12\x42\n\x11remove_credential\x18\x05 \x01(\x0b\x32%.quorepo.internal.v1.RemoveCredentialH\x00\x12\x30\n\x08note_use\x18\x06 \x01(\x0b\x32\x1c.quorepo.internal.v1.NoteUseH\x00\x12?\n\x10set_group_member\x18\x07 \x01(\x0b\x32#.quorepo.internal.v1.SetGroupMemberH\x00\x12\x32\n\tset_grant\x18\x08 \x01(\x0b\x32\x1d.quorepo.internal.v1.SetGrantH\x00\x12\x34\n\nset_policy\x18\t \x01(\x0b\x32\x1e.quorepo.internal.v1.SetPolicyH\x00\x12\x34\n\nset_issuer\x18\n \x01(\x0b\x32\x1e.quorepo.internal.v1.SetIssuerH\x00\x12:\n\rrevoke_issued\x18\x0b \x01(\x0b\x32!.quorepo.internal.v1.RevokeIssuedH\x00\x12=\n\x0fset_signing_key\x18\x0c \x01(\x0b\x32\".quorepo.internal.v1.SetSigningKeyH\x00\x12\x38\n\x0crevoke_below\x18\r \x01(\x0b\x32 .quorepo.internal.v1.RevokeBelowH\x00\x12>\n\x0fnote_deliveries\x18\x64 \x01(\x0b\x32#.quorepo.internal.v1.NoteDeliveriesH\x00\x42\x06\n\x04kind\"J\n\x07\x41\x64\x64User\x12\x31\n\x05token\x18\x01 \x01(\x0b\x32\".quorepo.internal.v1.AddCredential\x12\x0c\n\x04role\x18\x02 \x01(\t\"-\n\x0b\x44isableUser\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\"\x1a\n\nRemoveUser\x12\x0c\n\x04user\x18\x01 \x01(\t\"\xaa\x01\n\rAddCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\r\n\x05label\x18\x04 \x01(\t\x12\x12\n\nexpires_ms\x18\x05 \x01(\x03\x12\x14\n\x0b\x63\x65rtificate\x18\x82\x01 \x01(\x0c\x12\x10\n\x07key_ids\x18\x83\x01 \x03(\t\x12\x11\n\x08replaces\x18\x84\x01 \x01(\x0c\x12\x0f\n\x06renews\x18\x8c\x01 \x01(\x08\":\n\x10RemoveCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x0c\"\x1a\n\x07NoteUse\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x0c\"@\n\x0eSetGroupMember\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x11\n\tis_member\x18\x03 \x01(\x08\"L\n\x08SetGrant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04role\x18\x03 \x01(\t\x12\x12\n\nof_creator\x18\x04 \x01(\x08\"S\n\x0bRevokeBelow\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04only\x18\x03 \x03(\t\x12\x16\n\x0erevoked_before\x18\x04 \x01(\r\"\x9c\x01\n\tSetPolicy\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06record\x18\x04 \x01(\x0c\x12\x0f\n\x07summary\x18\x05 \x01(\t\x12\x15\n\rmirror_digest\x18n \x01(\x0c\x12\x17\n\x0f\x65xpected_digest\x18o \x01(\x0c\x12\x13\n\nunique_url\x18\x91\x01 \x01(\t\"\x9c\x01\n\x0eNoteDeliveries\x12\x37\n\x05notes\x18\x01 \x03(\x0b\x32(.quorepo.internal.v1.NoteDeliveries.Note\x1aQ\n\x04Note\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\x0c\x12\x12\n\x05state\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_state\"^\n\tSetIssuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x11\n\trefreshes\x18x \x01(\x0c\"+\n\x0cRevokeIssued\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0b\n\x03sub\x18\x02 \x01(\t\"-\n\rSetSigningKey\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07replace\x18\x02 \x01(\x08\"V\n\x0c\x41\x63\x63\x65ssResult\x12\x11\n\tlog_index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x0f\n\x07revoked\x18\x04 \x01(\rB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n quorepo/internal/v1/access.proto\x12\x13quorepo.internal.v1\"\xfa\x06\n\x0c\x43hangeAccess\x12\x30\n\x08\x61\x64\x64_user\x18\x01 \x01(\x0b\x32\x1c.quorepo.internal.v1.AddUserH\x00\x12\x38\n\x0c\x64isable_user\x18\x02 \x01(\x0b\x32 .quorepo.internal.v1.DisableUserH\x00\x12\x36\n\x0bremove_user\x18\x03 \x01(\x0b\x32\x1f.quorepo.internal.v1.RemoveUserH\x00\x12<\n\x0e\x61\x64\x64_credential\x18\x04 \x01(\x0b\x32\".quorepo.internal.v1.AddCredentialH\x00\x12\x42\n\x11remove_credential\x18\x05 \x01(\x0b\x32%.quorepo.internal.v1.RemoveCredentialH\x00\x12\x30\n\x08note_use\x18\x06 \x01(\x0b\x32\x1c.quorepo.internal.v1.NoteUseH\x00\x12?\n\x10set_group_member\x18\x07 \x01(\x0b\x32#.quorepo.internal.v1.SetGroupMemberH\x00\x12\x32\n\tset_grant\x18\x08 \x01(\x0b\x32\x1d.quorepo.internal.v1.SetGrantH\x00\x12\x34\n\nset_policy\x18\t \x01(\x0b\x32\x1e.quorepo.internal.v1.SetPolicyH\x00\x12\x34\n\nset_issuer\x18\n \x01(\x0b\x32\x1e.quorepo.internal.v1.SetIssuerH\x00\x12:\n\rrevoke_issued\x18\x0b \x01(\x0b\x32!.quorepo.internal.v1.RevokeIssuedH\x00\x12=\n\x0fset_signing_key\x18\x0c \x01(\x0b\x32\".quorepo.internal.v1.SetSigningKeyH\x00\x12\x38\n\x0crevoke_below\x18\r \x01(\x0b\x32 .quorepo.internal.v1.RevokeBelowH\x00\x12>\n\x0fnote_deliveries\x18\x64 \x01(\x0b\x32#.quorepo.internal.v1.NoteDeliveriesH\x00\x12\x34\n\x07only_if\x18\xaa\x01 \x01(\x0b\x32\".quorepo.internal.v1.MoveConditionB\x06\n\x04kind\"\xbb\x01\n\nFolderMove\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\x34\n\x05stage\x18\x03 \x01(\x0e\x32%.quorepo.internal.v1.FolderMove.Stage\"W\n\x05Stage\x12\x15\n\x11STAGE_UNSPECIFIED\x10\x00\x12\x11\n\rSTAGE_COPYING\x10\x01\x12\x10\n\x0cSTAGE_MOVING\x10\x02\x12\x12\n\x0eSTAGE_CLEARING\x10\x03\"W\n\rMoveCondition\x12-\n\x04move\x18\x01 \x01(\x0b\x32\x1f.quorepo.internal.v1.FolderMove\x12\x17\n\x0fsource_is_empty\x18\x02 \x01(\x08\"J\n\x07\x41\x64\x64User\x12\x31\n\x05token\x18\x01 \x01(\x0b\x32\".quorepo.internal.v1.AddCredential\x12\x0c\n\x04role\x18\x02 \x01(\t\"-\n\x0b\x44isableUser\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\"\x1a\n\nRemoveUser\x12\x0c\n\x04user\x18\x01 \x01(\t\"\xaa\x01\n\rAddCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\r\n\x05label\x18\x04 \x01(\t\x12\x12\n\nexpires_ms\x18\x05 \x01(\x03\x12\x14\n\x0b\x63\x65rtificate\x18\x82\x01 \x01(\x0c\x12\x10\n\x07key_ids\x18\x83\x01 \x03(\t\x12\x11\n\x08replaces\x18\x84\x01 \x01(\x0c\x12\x0f\n\x06renews\x18\x8c\x01 \x01(\x08\":\n\x10RemoveCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\x0c\"\x1a\n\x07NoteUse\x12\x0f\n\x07\x64igests\x18\x01 \x03(\x0c\"@\n\x0eSetGroupMember\x12\r\n\x05group\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x11\n\tis_member\x18\x03 \x01(\x08\"L\n\x08SetGrant\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04role\x18\x03 \x01(\t\x12\x12\n\nof_creator\x18\x04 \x01(\x08\"S\n\x0bRevokeBelow\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04only\x18\x03 \x03(\t\x12\x16\n\x0erevoked_before\x18\x04 \x01(\r\"\xb1\x01\n\tSetPolicy\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06record\x18\x04 \x01(\x0c\x12\x0f\n\x07summary\x18\x05 \x01(\t\x12\x15\n\rmirror_digest\x18n \x01(\x0c\x12\x17\n\x0f\x65xpected_digest\x18o \x01(\x0c\x12\x13\n\nunique_url\x18\x91\x01 \x01(\t\x12\x13\n\nmoved_from\x18\xaa\x01 \x01(\t\"\x9c\x01\n\x0eNoteDeliveries\x12\x37\n\x05notes\x18\x01 \x03(\x0b\x32(.quorepo.internal.v1.NoteDeliveries.Note\x1aQ\n\x04Note\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x63ursor\x18\x03 \x01(\x0c\x12\x12\n\x05state\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_state\"^\n\tSetIssuer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x0f\n\x07summary\x18\x04 \x01(\t\x12\x11\n\trefreshes\x18x \x01(\x0c\"+\n\x0cRevokeIssued\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0b\n\x03sub\x18\x02 \x01(\t\"-\n\rSetSigningKey\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0f\n\x07replace\x18\x02 \x01(\x08\"V\n\x0c\x41\x63\x63\x65ssResult\x12\x11\n\tlog_index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x0f\n\x07revoked\x18\x04 \x01(\rB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,37 +33,43 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\036quorepo/internal/v1;internalv1'
   _globals['_CHANGEACCESS']._serialized_start=58
-  _globals['_CHANGEACCESS']._serialized_end=894
-  _globals['_ADDUSER']._serialized_start=896
-  _globals['_ADDUSER']._serialized_end=970
-  _globals['_DISABLEUSER']._serialized_start=972
-  _globals['_DISABLEUSER']._serialized_end=1017
-  _globals['_REMOVEUSER']._serialized_start=1019
-  _globals['_REMOVEUSER']._serialized_end=1045
-  _globals['_ADDCREDENTIAL']._serialized_start=1048
-  _globals['_ADDCREDENTIAL']._serialized_end=1218
-  _globals['_REMOVECREDENTIAL']._serialized_start=1220
-  _globals['_REMOVECREDENTIAL']._serialized_end=1278
-  _globals['_NOTEUSE']._serialized_start=1280
-  _globals['_NOTEUSE']._serialized_end=1306
-  _globals['_SETGROUPMEMBER']._serialized_start=1308
-  _globals['_SETGROUPMEMBER']._serialized_end=1372
-  _globals['_SETGRANT']._serialized_start=1374
-  _globals['_SETGRANT']._serialized_end=1450
-  _globals['_REVOKEBELOW']._serialized_start=1452
-  _globals['_REVOKEBELOW']._serialized_end=1535
-  _globals['_SETPOLICY']._serialized_start=1538
-  _globals['_SETPOLICY']._serialized_end=1694
-  _globals['_NOTEDELIVERIES']._serialized_start=1697
-  _globals['_NOTEDELIVERIES']._serialized_end=1853
-  _globals['_NOTEDELIVERIES_NOTE']._serialized_start=1772
-  _globals['_NOTEDELIVERIES_NOTE']._serialized_end=1853
-  _globals['_SETISSUER']._serialized_start=1855
-  _globals['_SETISSUER']._serialized_end=1949
-  _globals['_REVOKEISSUED']._serialized_start=1951
-  _globals['_REVOKEISSUED']._serialized_end=1994
-  _globals['_SETSIGNINGKEY']._serialized_start=1996
-  _globals['_SETSIGNINGKEY']._serialized_end=2041
-  _globals['_ACCESSRESULT']._serialized_start=2043
-  _globals['_ACCESSRESULT']._serialized_end=2129
+  _globals['_CHANGEACCESS']._serialized_end=948
+  _globals['_FOLDERMOVE']._serialized_start=951
+  _globals['_FOLDERMOVE']._serialized_end=1138
+  _globals['_FOLDERMOVE_STAGE']._serialized_start=1051
+  _globals['_FOLDERMOVE_STAGE']._serialized_end=1138
+  _globals['_MOVECONDITION']._serialized_start=1140
+  _globals['_MOVECONDITION']._serialized_end=1227
+  _globals['_ADDUSER']._serialized_start=1229
+  _globals['_ADDUSER']._serialized_end=1303
+  _globals['_DISABLEUSER']._serialized_start=1305
+  _globals['_DISABLEUSER']._serialized_end=1350
+  _globals['_REMOVEUSER']._serialized_start=1352
+  _globals['_REMOVEUSER']._serialized_end=1378
+  _globals['_ADDCREDENTIAL']._serialized_start=1381
+  _globals['_ADDCREDENTIAL']._serialized_end=1551
+  _globals['_REMOVECREDENTIAL']._serialized_start=1553
+  _globals['_REMOVECREDENTIAL']._serialized_end=1611
+  _globals['_NOTEUSE']._serialized_start=1613
+  _globals['_NOTEUSE']._serialized_end=1639
+  _globals['_SETGROUPMEMBER']._serialized_start=1641
+  _globals['_SETGROUPMEMBER']._serialized_end=1705
+  _globals['_SETGRANT']._serialized_start=1707
+  _globals['_SETGRANT']._serialized_end=1783
+  _globals['_REVOKEBELOW']._serialized_start=1785
+  _globals['_REVOKEBELOW']._serialized_end=1868
+  _globals['_SETPOLICY']._serialized_start=1871
+  _globals['_SETPOLICY']._serialized_end=2048
+  _globals['_NOTEDELIVERIES']._serialized_start=2051
+  _globals['_NOTEDELIVERIES']._serialized_end=2207
+  _globals['_NOTEDELIVERIES_NOTE']._serialized_start=2126
+  _globals['_NOTEDELIVERIES_NOTE']._serialized_end=2207
+  _globals['_SETISSUER']._serialized_start=2209
+  _globals['_SETISSUER']._serialized_end=2303
+  _globals['_REVOKEISSUED']._serialized_start=2305
+  _globals['_REVOKEISSUED']._serialized_end=2348
+  _globals['_SETSIGNINGKEY']._serialized_start=2350
+  _globals['_SETSIGNINGKEY']._serialized_end=2395
+  _globals['_ACCESSRESULT']._serialized_start=2397
+  _globals['_ACCESSRESULT']._serialized_end=2483
 # @@protoc_insertion_point(module_scope)

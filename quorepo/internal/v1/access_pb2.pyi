@@ -10,6 +10,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -39,6 +40,7 @@ class ChangeAccess(_message.Message):
     SET_SIGNING_KEY_FIELD_NUMBER: _builtins.int
     REVOKE_BELOW_FIELD_NUMBER: _builtins.int
     NOTE_DELIVERIES_FIELD_NUMBER: _builtins.int
+    ONLY_IF_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def add_user(self) -> Global___AddUser: ...
     @_builtins.property
@@ -71,6 +73,10 @@ class ChangeAccess(_message.Message):
     def note_deliveries(self) -> Global___NoteDeliveries:
         """level 10"""
 
+    @_builtins.property
+    def only_if(self) -> Global___MoveCondition:
+        """level 17"""
+
     def __init__(
         self,
         *,
@@ -88,16 +94,91 @@ class ChangeAccess(_message.Message):
         set_signing_key: Global___SetSigningKey | None = ...,
         revoke_below: Global___RevokeBelow | None = ...,
         note_deliveries: Global___NoteDeliveries | None = ...,
+        only_if: Global___MoveCondition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "only_if", b"only_if", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_deliveries", b"note_deliveries", "note_use", b"note_use", "only_if", b"only_if", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add_user", "disable_user", "remove_user", "add_credential", "remove_credential", "note_use", "set_group_member", "set_grant", "set_policy", "set_issuer", "revoke_issued", "set_signing_key", "revoke_below", "note_deliveries"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___ChangeAccess: _TypeAlias = ChangeAccess  # noqa: Y015
+
+@_typing.final
+class FolderMove(_message.Message):
+    """An unfinished move of a folder, and its record in `policies`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Stage:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[FolderMove._Stage.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STAGE_UNSPECIFIED: FolderMove._Stage.ValueType  # 0
+        """it has not begun; never stored"""
+        STAGE_COPYING: FolderMove._Stage.ValueType  # 1
+        STAGE_MOVING: FolderMove._Stage.ValueType  # 2
+        STAGE_CLEARING: FolderMove._Stage.ValueType  # 3
+
+    class Stage(_Stage, metaclass=_StageEnumTypeWrapper): ...
+    STAGE_UNSPECIFIED: FolderMove.Stage.ValueType  # 0
+    """it has not begun; never stored"""
+    STAGE_COPYING: FolderMove.Stage.ValueType  # 1
+    STAGE_MOVING: FolderMove.Stage.ValueType  # 2
+    STAGE_CLEARING: FolderMove.Stage.ValueType  # 3
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    target: _builtins.str
+    stage: Global___FolderMove.Stage.ValueType
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        target: _builtins.str = ...,
+        stage: Global___FolderMove.Stage.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "stage", b"stage", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FolderMove: _TypeAlias = FolderMove  # noqa: Y015
+
+@_typing.final
+class MoveCondition(_message.Message):
+    """Makes a change a step of a folder's move."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_FIELD_NUMBER: _builtins.int
+    SOURCE_IS_EMPTY_FIELD_NUMBER: _builtins.int
+    source_is_empty: _builtins.bool
+    """no path may lie below the source"""
+    @_builtins.property
+    def move(self) -> Global___FolderMove:
+        """must be in this stage, and no other move may overlap it"""
+
+    def __init__(
+        self,
+        *,
+        move: Global___FolderMove | None = ...,
+        source_is_empty: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["move", b"move"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move", b"move", "source_is_empty", b"source_is_empty"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveCondition: _TypeAlias = MoveCondition  # noqa: Y015
 
 @_typing.final
 class AddUser(_message.Message):
@@ -375,6 +456,7 @@ class SetPolicy(_message.Message):
     MIRROR_DIGEST_FIELD_NUMBER: _builtins.int
     EXPECTED_DIGEST_FIELD_NUMBER: _builtins.int
     UNIQUE_URL_FIELD_NUMBER: _builtins.int
+    MOVED_FROM_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """rule, callback"""
     scope: _builtins.str
@@ -390,6 +472,8 @@ class SetPolicy(_message.Message):
     """Level 11: only if the stored record has this SHA-256. An absent record counts as no bytes."""
     unique_url: _builtins.str
     """Level 14: refused if another webhook of the scope has this URL, not counting its query."""
+    moved_from: _builtins.str
+    """Level 17, for a webhook: it leaves this scope, with its progress. `expected_digest` is that of the record there."""
     def __init__(
         self,
         *,
@@ -401,10 +485,11 @@ class SetPolicy(_message.Message):
         mirror_digest: _builtins.bytes = ...,
         expected_digest: _builtins.bytes = ...,
         unique_url: _builtins.str = ...,
+        moved_from: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_digest", b"expected_digest", "kind", b"kind", "mirror_digest", b"mirror_digest", "name", b"name", "record", b"record", "scope", b"scope", "summary", b"summary", "unique_url", b"unique_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_digest", b"expected_digest", "kind", b"kind", "mirror_digest", b"mirror_digest", "moved_from", b"moved_from", "name", b"name", "record", b"record", "scope", b"scope", "summary", b"summary", "unique_url", b"unique_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorepo.v1 import webhook_pb2 as quorepo_dot_v1_dot_webhook__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!quorepo/internal/v1/webhook.proto\x12\x13quorepo.internal.v1\x1a\x18quorepo/v1/webhook.proto\"p\n\rStoredWebhook\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x0e\n\x06\x65vents\x18\x03 \x03(\t\x12\x14\n\x0cref_patterns\x18\x04 \x03(\t\x12\r\n\x05owner\x18\x05 \x01(\x0c\x12\r\n\x05start\x18\x06 \x01(\x0c\"\xf3\x02\n\x0cWebhookState\x12\x38\n\x07\x66\x61iling\x18\x01 \x03(\x0b\x32\'.quorepo.internal.v1.WebhookState.Entry\x12\x39\n\x08\x66inished\x18\x02 \x03(\x0b\x32\'.quorepo.internal.v1.WebhookState.Entry\x12\"\n\x04lost\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Delivery\x12\x18\n\x10waiting_since_ms\x18\x04 \x01(\x03\x12\x0f\n\x07stopped\x18\x05 \x01(\t\x12\x33\n\ncheckpoint\x18\x06 \x01(\x0b\x32\x1f.quorepo.internal.v1.Checkpoint\x12\x12\n\nis_routine\x18\x07 \x01(\x08\x1aV\n\x05\x45ntry\x12&\n\x08\x64\x65livery\x18\x01 \x01(\x0b\x32\x14.quorepo.v1.Delivery\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x15\n\rrepository_id\x18\x03 \x01(\t\"I\n\nCheckpoint\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\x0c\x12\x17\n\x0f\x64irectory_index\x18\x02 \x01(\x04\x12\x12\n\nexceptions\x18\x03 \x03(\tB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!quorepo/internal/v1/webhook.proto\x12\x13quorepo.internal.v1\x1a\x18quorepo/v1/webhook.proto\"\xde\x01\n\rStoredWebhook\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x0e\n\x06\x65vents\x18\x03 \x03(\t\x12\x14\n\x0cref_patterns\x18\x04 \x03(\t\x12\r\n\x05owner\x18\x05 \x01(\x0c\x12\r\n\x05start\x18\x06 \x01(\x0c\x12\x37\n\x05spans\x18\xaa\x01 \x03(\x0b\x32\'.quorepo.internal.v1.StoredWebhook.Span\x1a\x33\n\x04Span\x12\r\n\x05scope\x18\x01 \x01(\t\x12\r\n\x05since\x18\x02 \x01(\x0c\x12\r\n\x05until\x18\x03 \x01(\x0c\"\xf3\x02\n\x0cWebhookState\x12\x38\n\x07\x66\x61iling\x18\x01 \x03(\x0b\x32\'.quorepo.internal.v1.WebhookState.Entry\x12\x39\n\x08\x66inished\x18\x02 \x03(\x0b\x32\'.quorepo.internal.v1.WebhookState.Entry\x12\"\n\x04lost\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Delivery\x12\x18\n\x10waiting_since_ms\x18\x04 \x01(\x03\x12\x0f\n\x07stopped\x18\x05 \x01(\t\x12\x33\n\ncheckpoint\x18\x06 \x01(\x0b\x32\x1f.quorepo.internal.v1.Checkpoint\x12\x12\n\nis_routine\x18\x07 \x01(\x08\x1aV\n\x05\x45ntry\x12&\n\x08\x64\x65livery\x18\x01 \x01(\x0b\x32\x14.quorepo.v1.Delivery\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x15\n\rrepository_id\x18\x03 \x01(\t\"I\n\nCheckpoint\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\x0c\x12\x17\n\x0f\x64irectory_index\x18\x02 \x01(\x04\x12\x12\n\nexceptions\x18\x03 \x03(\tB Z\x1equorepo/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,12 +33,14 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.internal.v1.webhook
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\036quorepo/internal/v1;internalv1'
-  _globals['_STOREDWEBHOOK']._serialized_start=84
-  _globals['_STOREDWEBHOOK']._serialized_end=196
-  _globals['_WEBHOOKSTATE']._serialized_start=199
-  _globals['_WEBHOOKSTATE']._serialized_end=570
-  _globals['_WEBHOOKSTATE_ENTRY']._serialized_start=484
-  _globals['_WEBHOOKSTATE_ENTRY']._serialized_end=570
-  _globals['_CHECKPOINT']._serialized_start=572
-  _globals['_CHECKPOINT']._serialized_end=645
+  _globals['_STOREDWEBHOOK']._serialized_start=85
+  _globals['_STOREDWEBHOOK']._serialized_end=307
+  _globals['_STOREDWEBHOOK_SPAN']._serialized_start=256
+  _globals['_STOREDWEBHOOK_SPAN']._serialized_end=307
+  _globals['_WEBHOOKSTATE']._serialized_start=310
+  _globals['_WEBHOOKSTATE']._serialized_end=681
+  _globals['_WEBHOOKSTATE_ENTRY']._serialized_start=595
+  _globals['_WEBHOOKSTATE_ENTRY']._serialized_end=681
+  _globals['_CHECKPOINT']._serialized_start=683
+  _globals['_CHECKPOINT']._serialized_end=756
 # @@protoc_insertion_point(module_scope)

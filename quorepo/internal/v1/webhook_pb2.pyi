@@ -25,12 +25,38 @@ class StoredWebhook(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Span(_message.Message):
+        """It gets a folder's events between two cursors. An empty cursor is no bound."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SCOPE_FIELD_NUMBER: _builtins.int
+        SINCE_FIELD_NUMBER: _builtins.int
+        UNTIL_FIELD_NUMBER: _builtins.int
+        scope: _builtins.str
+        since: _builtins.bytes
+        until: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            scope: _builtins.str = ...,
+            since: _builtins.bytes = ...,
+            until: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope", "since", b"since", "until", b"until"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     URL_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     REF_PATTERNS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
+    SPANS_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """its query is a secret"""
     secret: _builtins.str
@@ -41,6 +67,10 @@ class StoredWebhook(_message.Message):
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def ref_patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def spans(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredWebhook.Span]:
+        """Level 17: the folders that it has been on, the oldest first. Empty: it was never moved."""
+
     def __init__(
         self,
         *,
@@ -50,10 +80,11 @@ class StoredWebhook(_message.Message):
         ref_patterns: _abc.Iterable[_builtins.str] | None = ...,
         owner: _builtins.bytes = ...,
         start: _builtins.bytes = ...,
+        spans: _abc.Iterable[Global___StoredWebhook.Span] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "owner", b"owner", "ref_patterns", b"ref_patterns", "secret", b"secret", "start", b"start", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "owner", b"owner", "ref_patterns", b"ref_patterns", "secret", b"secret", "spans", b"spans", "start", b"start", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -153,6 +153,9 @@ def emit_new_repository(
     )
 
 
+_FOLDER_TIMEOUT_S_MIN = 3600.0
+
+
 @click.group("repo", cls=CommandGroup)
 def command() -> None:
     """Create, list, inspect, rename, fork, import, optimize, delete and undelete repositories.
@@ -455,27 +458,68 @@ def _document(repository: Repository) -> dict[str, Any]:
     is_flag=True,
     help="Allow a move into another folder although the repository has an expiry.",
 )
+@click.option(
+    "--dry-run", is_flag=True, help="Check the move and show its effects; change nothing."
+)
+@click.option(
+    "--allow-weaker",
+    is_flag=True,
+    help="Move a folder although its new parents protect less, or give somebody a higher role.",
+)
+@click.option(
+    "--allow-losses",
+    is_flag=True,
+    help="Move a folder although something stays behind or stops, such as a deleted repository.",
+)
 @request_id_option
 @common_options
 def rename(
-    path: str, new_path: str, keep_expiry: bool, request_id: str | None, settings: Settings
+    path: str,
+    new_path: str,
+    keep_expiry: bool,
+    dry_run: bool,
+    allow_weaker: bool,
+    allow_losses: bool,
+    request_id: str | None,
+    settings: Settings,
 ) -> None:
-    """Moves a repository to another path; it keeps its id and history.
+    """Moves a repository or a folder to another path; repositories keep their ids and history.
+
+    If both paths end with a slash, the folder moves with its grants, rules, callbacks, webhooks
+    and bindings. Repeat the command to finish an interrupted move.
 
     The old path is freed immediately: clients that use it find nothing there.
 
     \b
     Example:
       quorepo repo rename team/app team/application
+      quorepo repo rename platform/ infra/ --dry-run
     """
+    may_be_folder = path.endswith("/") and new_path.endswith("/")
     with api_client(settings) as client:
         renamed = client.repositories.rename(
-            path, new_path, keep_expiry=keep_expiry, request_id=request_id
+            path,
+            new_path,
+            keep_expiry=keep_expiry,
+            dry_run=dry_run,
+            allow_weaker=allow_weaker,
+            allow_losses=allow_losses,
+            timeout_s=max(settings.timeout_s, _FOLDER_TIMEOUT_S_MIN) if may_be_folder else None,
+            request_id=request_id,
         )
-    document = {"repository_id": renamed.repository_id, "path": renamed.path}
-    emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
+
+    document: dict[str, object] = {"repository_id": renamed.repository_id, "path": renamed.path}
+    sentence = f"{'would rename' if dry_run else 'renamed'} {path} to {renamed.path}"
+    if not renamed.repository_id:
+        count = renamed.repository_count
+        document |= {"repository_count": count, "settings": list(renamed.settings)}
+        repositories = f"{count} {'repository' if count == 1 else 'repositories'}"
+        sentence += f", with {', '.join([repositories, *renamed.settings])}"
+    emit_done(document, settings.output, sentence)
     warn(*renamed.warnings)
-    if path.strip("/").rpartition("/")[0] != renamed.path.rpartition("/")[0]:
+
+    is_moved = renamed.repository_id and not dry_run
+    if is_moved and path.strip("/").rpartition("/")[0] != renamed.path.rpartition("/")[0]:
         note(
             "warning: its own grants, rules and LFS locks stay, but it now inherits from another "
             f"folder; see quorepo access who {shlex.quote(renamed.path)}"

@@ -165,6 +165,12 @@ class Restrictions:
         except Unavailable as error:  # the change itself is done
             return [f"could not check who has access to {target.path!r} ({error.message})"]
 
+    def preview(self, identity: Identity, transfer: Transfer) -> list[str]:
+        """Returns what a move that has not happened would keep and open."""
+        kept = f"{transfer.target.path!r} keeps the restrictions of {_source(transfer)}"
+        gained = self._gain_warnings(identity, transfer, transfer.target)
+        return [kept, *gained] if transfer.kept else gained
+
     def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
         """Returns what a repository without refs has kept. git-lfs creates it ahead of the push,
         and shows no message. Raises Unavailable."""

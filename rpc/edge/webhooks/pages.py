@@ -18,7 +18,7 @@ from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
-from quorepo.rpc.edge.events.event_cursors import Cursor, continued, parsed
+from quorepo.rpc.edge.events.event_cursors import Cursor, continued, later, parsed
 from quorepo.rpc.edge.events.event_paths import CurrentLocation, EventPaths, Paths
 from quorepo.rpc.edge.events.event_stream import EventStream
 from quorepo.rpc.edge.reads.reads import Reads
@@ -47,6 +47,19 @@ class Item(NamedTuple):
         return frozenset(
             [key, "/", *(scope for resource in resources for scope in resource.scopes)]
         )
+
+    def concerns(self, webhook: Webhook) -> bool:
+        """Whether an event in one of a webhook's scopes happened while the webhook was on it."""
+        return not webhook.stored.spans or any(
+            span.scope in self.scopes
+            and (not span.since or self._is_after(parsed(span.since)))
+            and not (span.until and self._is_after(parsed(span.until)))
+            for span in webhook.stored.spans
+        )
+
+    def _is_after(self, cursor: Cursor) -> bool:
+        is_restored = self.after.transactions.timeline > cursor.transactions.timeline
+        return is_restored or later(self.after, cursor) != cursor
 
 
 class Page(NamedTuple):
@@ -149,7 +162,8 @@ class Pages:
         """The deliveries of an event that the webhook's scope covers."""
         event, stored = item.event, webhook.stored
         # A webhook of another scope may have the same id, and its skips must not count here.
-        key = f"{webhook.scope} {webhook.id} {event.repository_id} {event.group} {event.kind} "
+        # The first scope is used, so that a folder's move changes no delivery's id.
+        key = f"{webhook.scopes[0]} {webhook.id} {event.repository_id} {event.group} {event.kind} "
         # An index is used again after a restore, but not at the same time.
         key += f"{event.index} {event.revision.counter} {event.time.ToMilliseconds()} "
         if event.kind == Event.KIND_REFS_CHANGED:

@@ -35,6 +35,11 @@ class Webhook:
     id: str
     stored: StoredWebhook = dataclasses.field(repr=False)
 
+    @property
+    def scopes(self) -> list[str]:
+        """The scopes that it has been on, the oldest first."""
+        return [span.scope for span in self.stored.spans] or [self.scope]
+
 
 def shown_url(stored: StoredWebhook) -> str:
     """The URL without its query, which may hold a token."""

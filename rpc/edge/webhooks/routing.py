@@ -113,21 +113,36 @@ class Routing:
 
     async def _load(self, keys: list[records.Key], point: Checkpoint) -> None:
         found = await self._stream.read(partial(checkpoints.resumed, keys, point))
-        for key in set(keys) - {(webhook.scope, webhook.id) for webhook, *_ in found}:
-            self._close(key)
+        left = await self._left_by([webhook for webhook, *_ in found])
         for webhook, state, saved, cursor, was_cut in found:
-            if former := self.outboxes.get(key := (webhook.scope, webhook.id)):
+            key = webhook.scope, webhook.id
+            if former := self.outboxes.get(former_key := left.get(key, key)):
                 if former.webhook == webhook:
                     continue
                 cursor, was_cut = later(saved, self.cursor_of(former)), False
                 state = former.state(())
-                self._close(key)
+                self._close(former_key)
             box = self.outboxes[key] = self._new_outbox(webhook, saved, state)
-            self._by_scope.put(box, [webhook.scope])
+            self._by_scope.put(box, set(webhook.scopes))
             if former:
                 box.saved_state = b""  # saves its cursor too
             self._move(box, cursor, was_cut=was_cut)
             self.active.add(box)
+        for key in set(keys) - {(webhook.scope, webhook.id) for webhook, *_ in found}:
+            self._close(key)
+
+    async def _left_by(self, webhooks: list[records.Webhook]) -> dict[records.Key, records.Key]:
+        """Returns the former key of each moved webhook whose outbox still has that key."""
+        left = {
+            (one.scope, one.id): (scope, one.id)
+            for one in webhooks
+            for scope in one.scopes
+            if scope != one.scope and (scope, one.id) in self.outboxes
+        }
+        # Another webhook may have the same id at a former scope.
+        others = await self._directory.many_rows(records.saved, [*left.values()]) if left else []
+        taken = {(other.scope, other.id) for other, *_ in others}
+        return {key: former for key, former in left.items() if former not in taken}
 
     def _close(self, key: records.Key) -> None:
         if box := self.outboxes.pop(key, None):
@@ -193,7 +208,7 @@ class Routing:
     def _hand_out(self, page: Page, erased: list[Item], takers: set[Outbox]) -> None:
         for item in page.items:
             for box in self._by_scope.with_any(item.scopes) & takers:
-                if later(item.after, box.read_to) != box.read_to:
+                if later(item.after, box.read_to) != box.read_to and item.concerns(box.webhook):
                     if item in erased and "push" in box.webhook.stored.events:
                         box.note_loss("a purge", item.event.time.ToMilliseconds())
                     own = item._replace(before=later(item.before, box.read_to))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
+from quorepo.rpc.edge.grpc.services.repositories.folder_moves import FolderMoves
+from quorepo.rpc.edge.grpc.services.repositories.folder_review import FolderReviews
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
@@ -161,6 +163,18 @@ class Outbound(WritePath):
             visible_refs=self.visible_refs,
             visible_repositories=self.visible_repositories,
             git=config.git,
+        )
+        self.folder_moves = FolderMoves(
+            access_changes=self.access_changes,
+            core=self.core,
+            directory=self.directory,
+            guard=self.guard,
+            pages=self.webhook_pages,
+            quotas=self.quotas,
+            reads=self.reads,
+            repositories=self.repositories,
+            repository_rules=self.repository_rules,
+            reviews=FolderReviews(self.directory, self.guard, self.owners),
         )
         self.deliverer = Deliverer(
             bodies=GithubEvents(self.history, config.advertise, config.api, config.git),

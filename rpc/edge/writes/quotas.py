@@ -143,6 +143,28 @@ class Quotas:
             )
             await self.admit(path, repository_id, files)
 
+    async def check_folder(
+        self, path: str, entered: Collection[str], count: int, files: Mapping[bytes, int]
+    ) -> None:
+        """Checks that a folder with `count` repositories and these files fits at `path`, by the
+        quotas of the parents that it enters. Reserves nothing. Raises QuotaExceeded."""
+        quotas = [quota for quota in self.on(path) if quota.folder in entered]
+
+        def check() -> None:
+            for folder, name, bytes_max, count_max in quotas:
+                tally = self._tallies.by_folder[folder]
+                more = sum(_new_to(tally, files).values())
+                if count and 0 < count_max < tally.repositories + count:
+                    what = f"{count} more repositories ({tally.repositories} of {count_max} exist)"
+                    raise QuotaExceeded(f"{what} prohibited by {name}", folder)
+                if more and 0 < bytes_max < (total := tally.total_bytes + more):
+                    what = f"{more} more bytes ({tally.total_bytes} of {bytes_max} are used)"
+                    raise QuotaExceeded(
+                        f"{what} prohibited by {name}", folder, "", total - bytes_max
+                    )
+
+        await self._with_tallies({quota.folder for quota in quotas}, check)
+
     async def refusals(
         self,
         path: str,

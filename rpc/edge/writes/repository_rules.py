@@ -156,10 +156,11 @@ class RepositoryRules:
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
 
     async def check_rename(
-        self, origin: Origin, view: RepositoryView, new_path: str
+        self, origin: Origin, view: RepositoryView, new_path: str, *, is_dry_run: bool = False
     ) -> Transfer | None:
         """Checks a rename against the rules and callbacks of both paths, and returns its effect.
 
+        A dry run asks no callback, because its receiver may act on the request.
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
         if view.path == new_path:  # a retry, or there is nothing to rename: apply tells which
@@ -167,8 +168,9 @@ class RepositoryRules:
         source = Resource(view.path, view.repository_id)
         self._check_move(source, new_path)
         callbacks = self._callbacks_at_rename(source, new_path)
-        await self._ask_about_rename(callbacks, origin, source, new_path)
-        await self._check_arrival(origin, view, new_path, is_fork=False)
+        if not is_dry_run:
+            await self._ask_about_rename(callbacks, origin, source, new_path)
+        await self._check_arrival(origin, view, new_path, is_fork=False, is_dry_run=is_dry_run)
         transfer = self._check_move(source, new_path)  # rights and rules may have changed
         if self._callbacks_at_rename(source, new_path) != callbacks:
             raise Unavailable(
@@ -176,6 +178,31 @@ class RepositoryRules:
                 next_step="try again",
             )
         return transfer
+
+    def check_folder_move(self, folder: str, left: Iterable[str]) -> None:
+        """Checks that the caller may take a folder out of the parents `left`, and free its path.
+
+        Raises: PermissionDenied.
+        """
+        self._check_vacating(folder, f"rename {folder!r}")
+        self._check_crossing(left, f"move {folder!r} out of it")
+
+    async def check_in_folder(
+        self, origin: Origin, view: RepositoryView, new_path: str, folder: str, *, is_dry_run: bool
+    ) -> bool:
+        """Checks a repository that moves with its folder, whose new path is `folder`.
+
+        That folder's rules and callbacks are copies, and so not new to the refs. Returns whether
+        the result depends on the refs. Raises as `check_rename`.
+        """
+        if not is_dry_run:
+            source = Resource(view.path, view.repository_id)
+            callbacks = _outside(folder, self._callbacks_at_rename(source, new_path))
+            await self._ask_about_rename(callbacks, origin, source, new_path)
+        counter = await self._check_arrival(
+            origin, view, new_path, is_fork=False, copied=folder, is_dry_run=is_dry_run
+        )
+        return counter is not None
 
     async def check_fork(
         self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
@@ -278,13 +305,23 @@ class RepositoryRules:
         *,
         is_fork: bool,
         only: ForkRefs | None = None,
+        copied: str = "",
+        is_dry_run: bool = False,
     ) -> int | None:
         """Checks all refs as if they were pushed, against the rules that are new to them and with
-        callbacks. Returns the checked revision counter; None if there is nothing to check."""
+        callbacks. Returns the checked revision counter; None if there is nothing to check.
+
+        The rules and callbacks in the folder `copied` do not count.
+        """
         ctx, source = _request_context(), Resource(view.path, view.repository_id)
-        rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
+
+        def terms() -> tuple[list[RefRule], list[Callback]]:
+            rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
+            callbacks = [] if is_dry_run else self._callbacks_at_arrival(source, new_path, is_fork)
+            return _outside(copied, rules), _outside(copied, callbacks)
+
+        rules, callbacks = terms()
         for _round in range(_ROUNDS_MAX):
-            callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
             if not (rules or callbacks):
                 return None
             shown = self._visible_refs.shown_to(ctx.identity, view)
@@ -296,8 +333,7 @@ class RepositoryRules:
                 break
             ctx.require("read" if is_fork else "admin", source)
             ctx.require("create", Resource(new_path))
-            rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
-            callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
+            rules, callbacks = terms()
             if (rules, callbacks, view.row.counter) == examined:
                 return view.row.counter
         raise Unavailable(
@@ -410,6 +446,11 @@ class RepositoryRules:
         )
         if reason := await first_refusal(verdicts):
             raise PermissionDenied(f"the rename of {source.path!r} was {reason}", unchanged=True)
+
+
+def _outside[T: (RefRule, Callback)](folder: str, found: list[T]) -> list[T]:
+    """Returns the rules or callbacks that are not in a folder; all for the empty one."""
+    return [one for one in found if not (folder and one.scope.startswith(folder))]
 
 
 def _only_id(repository_id: str, refusal: Exception) -> Callable[[log_pb2.ForkRepository], None]:

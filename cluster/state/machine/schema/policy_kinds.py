@@ -53,6 +53,11 @@ WEBHOOK: Final = "webhook"
 # Deletion: with its webhook, also in a restore.
 WEBHOOK_SKIP: Final = "webhook skip"
 
+# A folder's move that has begun and not ended.
+# Key: the folder that moves, "". Record: a serialized FolderMove.
+# Deletion: by the move's last step.
+FOLDER_MOVE: Final = "folder move"
+
 # Progress. Each row has the key of its mirror or webhook, and is deleted with it, also in a
 # restore. The history does not record these rows.
 

@@ -37,7 +37,15 @@ from quorepo.cluster.state.lookups import (
     undo,
 )
 from quorepo.cluster.state.machine.apply import apply_entry
-from quorepo.cluster.state.machine.lookups import access, expiries, lfs, locks, pack_table, tier
+from quorepo.cluster.state.machine.lookups import (
+    access,
+    expiries,
+    folder_moves,
+    lfs,
+    locks,
+    pack_table,
+    tier,
+)
 from quorepo.cluster.state.machine.schema import local_indexes
 from quorepo.cluster.state.rows import KnownPacks
 from quorepo.cluster.state.sums.connection import StateConnection
@@ -45,7 +53,7 @@ from quorepo.cluster.state.sums.head import Trust
 from quorepo.cluster.state.sums.tables import tables_in
 from quorepo.cluster.state.sums.writer import SumsWriter
 from quorepo.internal.v1 import log_pb2 as log
-from quorepo.internal.v1.access_pb2 import ChangeAccess
+from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove
 from quorepo.storage.errors import DamagedState
 
 PAGE_BYTES = 4096
@@ -86,6 +94,7 @@ def confirmed_evictions(state):
     return [key for key in ("app", "cached") if eviction.is_evicted(state, key)]
 
 
+MOVE = {"source": "team/", "target": "new/", "stage": "STAGE_MOVING"}
 DIRECTORY = [
     log.RaiseLevel(level=14),
     log.RegisterNode(name="n1", replica_id="n1@1"),
@@ -108,8 +117,10 @@ DIRECTORY = [
     ChangeAccess(set_signing_key={"key": b"secret"}),
     ChangeAccess(set_grant={"subject": "ann", "scope": "app", "role": "admin", "of_creator": True}),
     policy("sign-out", "/", "session", b"\1"),
+    policy("folder move", "team/", "", FolderMove(**MOVE).SerializeToString()),
 ]
 DIRECTORY_LOOKUPS = [
+    (folder_moves.unfinished_moves,),
     (access.usable_credentials, "token", TOKEN),
     (access.credentials_of, "bob"),
     (access.owner_of, TOKEN),
@@ -153,6 +164,10 @@ DIRECTORY_COMMANDS = [
     ChangeAccess(revoke_below={"subject": "bob", "scope": "/", "only": ["/", "app"]}),
     ChangeAccess(set_issuer={"name": "ci"}),
     policy("rule", "app", "main", b""),
+    ChangeAccess(
+        set_grant={"subject": "bob", "scope": "app"},
+        only_if={"move": MOVE, "source_is_empty": True},
+    ),
 ]
 
 STORAGE = [

@@ -46,6 +46,7 @@ def test_every_reason_of_the_client_is_one_of_the_api() -> None:
     # What is raised as the plain ApiError: nothing but its text tells what to do about it.
     assert set(documented) - set(_BY_REASON) == {
         "CANCELLED_BY_ADMIN",
+        "MOVE_UNFINISHED",
         "CORRUPT_PACK",
         "DAMAGED_PACK",
         "DEADLINE_EXCEEDED",

@@ -194,14 +194,17 @@ class Integrations:
 def _on(state: Connection, kind: Kind, scopes: Collection[str] | None) -> Iterator[Found]:
     """Yields the integrations of a kind on these scopes, or on all scopes."""
     for page in access.policy_scope_pages(state, kind) if scopes is None else [[*scopes]]:
-        yield from (_parsed(kind, *row) for row in policies_with_paths(state, kind, page))
+        yield from (
+            parsed_integration(kind, *row) for row in policies_with_paths(state, kind, page)
+        )
 
 
 def _all_on(state: Connection, scopes: tuple[str, ...]) -> list[Found]:
     return [one for kind in KINDS for one in _on(state, kind, scopes)]
 
 
-def _parsed(kind: Kind, path: str, row: PolicyRow) -> Found:
+def parsed_integration(kind: Kind, path: str, row: PolicyRow) -> Found:
+    """Decodes an integration from its row in the directory."""
     if kind == WEBHOOK:
         stored = StoredWebhook.FromString(row.record)
         return Found(kind, path, row, shown_url(stored), stored.owner)

@@ -89,6 +89,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             ref_patterns=checked_patterns(request.ref_patterns) or kept.ref_patterns,
             owner=self._owners.record(caller(), "webhook", resource),
             start=start,
+            spans=kept.spans,
         )
         _check(stored, self._callbacks_config)
 

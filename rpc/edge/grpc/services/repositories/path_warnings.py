@@ -61,10 +61,14 @@ class PathWarnings:
             if old_path == now.path:
                 return stopped
             old = now._replace(path=old_path)
-            lost = self._creator_left(old, now) + _bounded(self._rules_left(old, now))
-            return stopped + lost + _bounded(self._moved(old, now))
+            return stopped + self.of_rename(old, now)
         except Unavailable as error:  # the change itself is done
             return [f"could not check the rules, integrations and bindings ({error.message})"]
+
+    def of_rename(self, old: Resource, new: Resource) -> list[str]:
+        """Returns the warnings that follow from a rename's two paths, before or after it."""
+        lost = self._creator_left(old, new) + _bounded(self._rules_left(old, new))
+        return lost + _bounded(self._moved(old, new))
 
     def after_fork(self, source: Resource, fork: Resource) -> list[str]:
         """Returns a warning for each binding that covers a fork, but not its source."""

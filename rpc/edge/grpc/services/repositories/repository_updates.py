@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.cluster.state.lookups.paths import has_old_paths
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import AccessChanges
@@ -23,12 +22,15 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_of,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
+from quorepo.rpc.edge.grpc.services.repositories.folder_moves import FolderMoves
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.writes.quotas import Quotas
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
@@ -36,7 +38,6 @@ from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
-    LimitExceeded,
     NotFound,
     Rejected,
     RepositoryNotFound,
@@ -45,7 +46,6 @@ from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 _DESCRIPTION_BYTES_MAX = 4096
-_OLD_PATHS_MAX = 20_000
 
 
 class UpdateCalls:
@@ -56,8 +56,10 @@ class UpdateCalls:
         access_changes: AccessChanges,
         core: Core,
         expiries: RepositoryExpiries,
+        folder_moves: FolderMoves,
         folder_targets: FolderTargets,
         guard: Guard,
+        quotas: Quotas,
         reads: Reads,
         retries: Retries,
         repositories: Repositories,
@@ -72,7 +74,9 @@ class UpdateCalls:
         self._core = core
         self._expiries = expiries
         self._folder_targets = folder_targets
+        self._folder_moves = folder_moves
         self._guard = guard
+        self._quotas = quotas
         self._reads = reads
         self._retries = retries
         self._repositories = repositories
@@ -83,18 +87,6 @@ class UpdateCalls:
         self._visible_repositories = visible_repositories
         self._origins = origins
         self._storage = reads.states.reader(GROUP_STORAGE)
-
-    async def _check_old_paths(self, path: str, repository_id: str) -> None:
-        """Bounds a repository's former paths, because a deletion frees them in one log entry."""
-        if await self._reads.states.in_group(
-            GROUP_DIRECTORY, lambda state: has_old_paths(state, repository_id, _OLD_PATHS_MAX)
-        ):
-            raise LimitExceeded(
-                f"{path!r} has {_OLD_PATHS_MAX} former paths, which is the limit",
-                unchanged=True,
-                limit="former paths",
-                next_step="fork it to the new path instead",
-            )
 
     async def UpdateRepository(
         self, request: repository_pb2.UpdateRepositoryRequest, context: Context
@@ -144,9 +136,17 @@ class UpdateCalls:
     async def RenameRepository(
         self, request: repository_pb2.RenameRepositoryRequest, context: Context
     ) -> repository_pb2.RenameRepositoryResponse:
+        """Renames a repository or moves a folder."""
+        origin = self._origins.of(request)
+        if await self._folder_moves.is_meant(request, origin):
+            return await self._folder_moves.move(request, origin)
+        return await self._rename(request, context, origin)
+
+    async def _rename(
+        self, request: repository_pb2.RenameRepositoryRequest, context: Context, origin: Origin
+    ) -> repository_pb2.RenameRepositoryResponse:
         """Renames with one log entry of the directory. A retry gets its first answer."""
         identity = caller()
-        origin = self._origins.of(request)
 
         # A retry is answered before the guard, because the first attempt took the caller's grant
         # away from the old path.
@@ -166,7 +166,7 @@ class UpdateCalls:
 
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         view = await self._reads.find(path, consistency="local")
-        if view is None:
+        if view is None and not request.dry_run:
             # Renamed by this same request already, or never there: apply keeps the answer.
             view = await self._reads.find(new_path, consistency="local")
         if view is None or not self._guard.may(
@@ -178,11 +178,15 @@ class UpdateCalls:
             self._reads.check_new_path(new_path)
         expiry_warnings = []
         if view.path == path:  # else it is a retry
-            await self._check_old_paths(path, view.repository_id)
+            await self._repositories.check_old_paths({path: view.repository_id})
             if not request.keep_expiry:
                 expiry_warnings = await self._expiries.check_move(
                     view.repository_id, path, new_path
                 )
+        if request.dry_run:
+            warnings = [*slash_warnings(request.new_path), *expiry_warnings]
+            return await self._preview(origin, view, new_path, warnings)
+
         transfer = await self._repository_rules.check_rename(origin, view, new_path)
         integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
         if transfer and transfer.kept:
@@ -212,6 +216,27 @@ class UpdateCalls:
             )
             answer.warnings.extend(self._path_warnings.after(transfer.target, path, integrations))
         return answer
+
+    async def _preview(
+        self, origin: Origin, view: RepositoryView, new_path: str, warnings: list[str]
+    ) -> repository_pb2.RenameRepositoryResponse:
+        """Makes a rename's remaining checks, and returns the response that it would get."""
+        transfer = await self._repository_rules.check_rename(
+            origin, view, new_path, is_dry_run=True
+        )
+        assert transfer is not None  # the paths differ
+        if await self._reads.find(new_path, consistency="local"):
+            raise AlreadyExists(f"repository {new_path!r} already exists", unchanged=True)
+        await self._quotas.admit_arrival(new_path, view.repository_id, view.repository_id)
+
+        warnings += self._restrictions.preview(caller(), transfer)
+        warnings += self._path_warnings.of_rename(transfer.source, transfer.target)
+        return repository_pb2.RenameRepositoryResponse(
+            repository_id=view.repository_id,
+            path=new_path,
+            revision=revision_message(view),
+            warnings=warnings,
+        )
 
     async def _keep_exclusions(self, transfer: Transfer, origin: Origin) -> None:
         """Writes a move's `none` grants ahead of it. They change no role at the old path, but would

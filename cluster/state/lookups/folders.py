@@ -1,0 +1,38 @@
+"""Reads what a folder other than `/` contains, in order to move it. Only reads."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.lookups.restrictions import all_grants_on
+from quorepo.cluster.state.machine.lookups.access import GrantRow, PolicyRow, policies_with_paths
+from quorepo.cluster.state.machine.lookups.folder_moves import folder_range
+
+
+def folder_grants(directory: Connection, folder: str) -> list[GrantRow]:
+    """Returns the grants on a folder and its subfolders."""
+    query = "SELECT DISTINCT scope FROM grants WHERE scope >= ? AND scope < ?"
+    scopes = [scope for (scope,) in directory.execute(query, folder_range(folder))]
+    return all_grants_on(directory, scopes, -1)
+
+
+def repository_policies(
+    directory: Connection, kind: str, folder: str
+) -> list[tuple[str, PolicyRow]]:
+    """Returns (path, policy) for the policies of a kind on the repositories in a folder."""
+    rows = directory.execute(
+        "SELECT DISTINCT scope FROM paths CROSS JOIN policies ON kind = ? AND scope = repository_id"
+        " WHERE path >= ? AND path < ?",
+        (kind, *folder_range(folder)),
+    )
+    return policies_with_paths(directory, kind, [scope for (scope,) in rows])
+
+
+def first_undeletable(storage: Connection, folder: str, now_ms: int) -> str:
+    """Returns the path of a repository that was deleted in a folder and can be undeleted, or ""."""
+    row = storage.execute(
+        "SELECT deleted_path FROM repositories WHERE deleted_path >= ? AND deleted_path < ?"
+        " AND purge_ms > ? ORDER BY deleted_path LIMIT 1",
+        (*folder_range(folder), now_ms),
+    ).fetchone()
+    return str(row[0]) if row else ""

@@ -1,0 +1,252 @@
+"""Reads a folder's settings, and computes the changes that take them to another folder.
+
+Each change is an ordinary command, so the history, the audit and a restore treat it like an
+admin's. Must not know the order of a move's stages, or who may move a folder.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Iterable, Iterator, MutableSequence
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from google.protobuf import text_format
+
+from quorepo.cluster.state.lookups.folders import folder_grants
+from quorepo.cluster.state.machine.commands import ROLES
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.lookups.access import GrantRow, PolicyRow
+from quorepo.cluster.state.machine.schema.policy_kinds import (
+    BINDING,
+    CALLBACK,
+    MIRROR,
+    RULE,
+    WEBHOOK,
+)
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant, SetPolicy
+from quorepo.internal.v1.callback_pb2 import StoredCallback
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook
+from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, Trait, fields_with
+from quorepo.rpc.edge.request.rights import Resource
+from quorepo.rpc.edge.webhooks.records import shown_url
+from quorepo.v1.access_pb2 import Binding
+from quorepo.v1.rule_pb2 import Rule
+
+GRANT = "grant"
+_SPANS_MAX = 20  # a webhook loses the events that it has not read within so many moves
+
+
+class Setting(NamedTuple):
+    """A grant or a policy on a folder. A grant's name is its subject, and its record its role."""
+
+    kind: str
+    scope: str
+    name: str
+    record: bytes
+
+    @property
+    def row(self) -> PolicyRow:
+        """The setting as a row of `policies`."""
+        return PolicyRow(self.scope, self.name, self.record)
+
+    @property
+    def grant(self) -> GrantRow:
+        """The setting as a row of `grants`."""
+        return GrantRow(self.name, self.scope, self.record.decode())
+
+    def __str__(self) -> str:
+        if self.kind == GRANT:
+            return f"the role {self.grant.role} of {self.name} on {self.scope!r}"
+        named = f"{self.kind} {self.name!r}" if self.name else f"the {self.kind}"
+        return f"{named} on {self.scope!r}"
+
+    def __repr__(self) -> str:
+        return str(self)  # without the record, which may have a secret
+
+
+def settings_in(directory: Connection, folder: str) -> list[Setting]:
+    """Returns the grants and policies on a folder and its subfolders."""
+    found = [
+        Setting(kind, *row)
+        for kind in (RULE, CALLBACK, WEBHOOK, MIRROR)
+        for row in access.folder_policies_around(directory, kind, folder, (folder,))
+    ]
+    grants = folder_grants(directory, folder)
+    return found + [Setting(GRANT, one.scope, one.subject, one.role.encode()) for one in grants]
+
+
+def bindings_into(directory: Connection, folder: str) -> list[PolicyRow]:
+    """Returns the bindings that name a folder or a path below it."""
+    return [
+        row
+        for row in sorted(access.bindings_containing(directory, (folder,)))
+        if any(path.startswith(folder) for path in Binding.FromString(row.record).repositories)
+    ]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Folders:
+    """The two folders of a move. Neither contains the other."""
+
+    source: str
+    target: str
+
+    def moved(self, path: str) -> str:
+        """Returns where a path will be; one outside the source stays."""
+        return self.target + path[len(self.source) :] if path.startswith(self.source) else path
+
+    @property
+    def left(self) -> tuple[str, ...]:
+        """The parent folders of only the source."""
+        new = Resource(self.target).scopes
+        return tuple(scope for scope in Resource(self.source).scopes[1:] if scope not in new)
+
+    @property
+    def entered(self) -> tuple[str, ...]:
+        """The parent folders of only the target."""
+        return Folders(self.target, self.source).left
+
+    def missing(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
+        """Returns the changes that copy the rules, callbacks and grants that the target lacks.
+
+        Restrictions come first. A limit that was set from a former parent gets `set_from`.
+        """
+        present = {one[:3] for one in new}
+        copies = (self._copy(one, set_from) for one in _copied(old))
+        return [_storing(one) for one in sorted(copies, key=_rank) if one[:3] not in present]
+
+    def differences(self, old: list[Setting], new: list[Setting]) -> list[Setting]:
+        """Returns the rules, callbacks and grants that have no equal in the other folder."""
+        copies = {_effect(self._copy(one)): one for one in _copied(old)}
+        present = {_effect(one): one for one in _copied(new)}
+        return sorted((copies | present)[key] for key in copies.keys() ^ present.keys())
+
+    def removals(self, old: list[Setting], new: list[Setting]) -> list[ChangeAccess]:
+        """Returns the changes that remove what the target has too. Restrictions come last."""
+        present = {_effect(one) for one in _copied(new)}
+        copied = [one for one in _copied(old) if _effect(self._copy(one)) in present]
+        return [_removing(one) for one in sorted(copied, key=_rank, reverse=True)]
+
+    def moved_webhooks(self, old: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
+        """Yields the changes that move the webhooks. Each then gets the events of both folders."""
+        for one in (one for one in old if one.kind == WEBHOOK):
+            stored, scope = StoredWebhook.FromString(one.record), self.moved(one.scope)
+            if not stored.spans:
+                stored.spans.add(scope=one.scope)
+            stored.spans.add(scope=scope, since=cursor)
+            del stored.spans[1:-_SPANS_MAX]  # the first one is in the deliveries' ids
+
+            change = _storing(one._replace(scope=scope, record=stored.SerializeToString()))
+            change.set_policy.moved_from = one.scope
+            change.set_policy.expected_digest = _digest(one.record)
+            yield change
+
+    def settled_webhooks(self, new: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
+        """Yields the changes after which the moved webhooks get no newer events of the source."""
+        for one in (one for one in new if one.kind == WEBHOOK):
+            stored = StoredWebhook.FromString(one.record)
+            for span in stored.spans:
+                if span.scope.startswith(self.source) and not span.until:
+                    span.until = cursor
+            if stored != StoredWebhook.FromString(one.record):
+                yield _replacing(one, stored.SerializeToString())
+
+    def rebound(self, bindings: list[PolicyRow], *, keeps_old: bool) -> Iterator[ChangeAccess]:
+        """Yields the changes that give bindings their new paths."""
+        for row in bindings:
+            binding = Binding.FromString(row.record)
+            old = list(binding.repositories)
+            paths = list(dict.fromkeys([*(old if keeps_old else ()), *map(self.moved, old)]))
+            if paths != old:
+                binding.repositories[:] = paths
+                yield _replacing(Setting(BINDING, *row), binding.SerializeToString())
+
+    def updated_rules(self, rules: Iterable[PolicyRow]) -> Iterator[ChangeAccess]:
+        """Yields the changes of repositories' own rules that name the source."""
+        for row in rules:
+            rule = self._moved_rule(row.record)
+            if rule != Rule.FromString(row.record):
+                yield _replacing(Setting(RULE, *row), rule.SerializeToString())
+
+    def _copy(self, setting: Setting, set_from: str = "") -> Setting:
+        record = setting.record
+        if setting.kind == RULE:
+            rule = self._moved_rule(record)
+            if rule.set_from in self.left:
+                rule.set_from = set_from
+            record = rule.SerializeToString()
+        return setting._replace(scope=self.moved(setting.scope), record=record)
+
+    def _moved_rule(self, record: bytes) -> Rule:
+        rule = Rule.FromString(record)
+        rule.set_from = self.moved(rule.set_from)
+        for field in fields_with(Trait.NAMES_USERS):  # a login callback's users are PATH/:NAME
+            names: MutableSequence[str] = getattr(rule, field)
+            names[:] = [self.moved(name) for name in names]
+        return rule
+
+
+def _copied(settings: Iterable[Setting]) -> list[Setting]:
+    return [one for one in settings if one.kind in (RULE, CALLBACK, GRANT)]
+
+
+def _rank(setting: Setting) -> tuple[int, Setting]:
+    """Sorts rules, callbacks and exclusions before the grants that admit somebody."""
+    return ROLES.index(setting.grant.role) if setting.kind == GRANT else 0, setting
+
+
+def _restrictions(record: bytes) -> Rule:
+    rule = Rule.FromString(record)
+    for field in OTHER_FIELDS:
+        setattr(rule, field, "")
+    return rule
+
+
+def _effect(setting: Setting) -> Setting:
+    """Returns a setting without who set it, so that any admin can set an equal one."""
+    if setting.kind == RULE:
+        return setting._replace(record=_restrictions(setting.record).SerializeToString())
+    if setting.kind == CALLBACK:
+        stored = StoredCallback.FromString(setting.record)
+        stored.ClearField("owner")
+        return setting._replace(record=stored.SerializeToString())
+    return setting
+
+
+def _summary(setting: Setting) -> str:
+    """Returns the history's text for a policy, which has no secret."""
+    if setting.kind == RULE:
+        return text_format.MessageToString(_restrictions(setting.record), as_one_line=True)
+    if setting.kind == CALLBACK:
+        return StoredCallback.FromString(setting.record).callback.url
+    if setting.kind == WEBHOOK:
+        return shown_url(StoredWebhook.FromString(setting.record))
+    binding = Binding.FromString(setting.record)
+    return f"{', '.join(binding.operations)} on {', '.join(binding.repositories)}"
+
+
+def _storing(setting: Setting) -> ChangeAccess:
+    if setting.kind == GRANT:
+        return ChangeAccess(set_grant=SetGrant(**setting.grant._asdict()))
+    policy = SetPolicy(**setting._asdict(), summary=_summary(setting), expected_digest=_digest(b""))
+    return ChangeAccess(set_policy=policy)
+
+
+def _replacing(setting: Setting, record: bytes) -> ChangeAccess:
+    change = _storing(setting._replace(record=record))
+    change.set_policy.expected_digest = _digest(setting.record)
+    return change
+
+
+def _removing(setting: Setting) -> ChangeAccess:
+    if setting.kind == GRANT:
+        return ChangeAccess(set_grant=SetGrant(subject=setting.name, scope=setting.scope))
+    policy = SetPolicy(kind=setting.kind, scope=setting.scope, name=setting.name)
+    policy.expected_digest = _digest(setting.record)
+    return ChangeAccess(set_policy=policy)
+
+
+def _digest(record: bytes) -> bytes:
+    return hashlib.sha256(record).digest()

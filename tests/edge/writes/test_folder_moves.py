@@ -1,0 +1,413 @@
+"""A folder moves with its settings, and none of its repositories is less protected meanwhile."""
+
+import asyncio
+import itertools
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from click.testing import CliRunner
+from support.access import add_user, can_fetch, push_tag, unique
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.waiting import eventually
+from support.webhook_receiver import SECRET, receiving
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state.machine.lookups import access
+from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove, SetIssuer, SetPolicy
+from quorepo.rpc.cli.repo.command import rename
+from quorepo.rpc.edge.callbacks.records import callbacks_on
+from quorepo.rpc.edge.grpc.services.repositories import folder_moves
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.webhooks import dispatch, outbox
+from quorepo.storage.errors import StorageFull
+from quorepo.types import MirrorFolder
+from quorepo.v1.access_pb2 import Binding, Issuer
+
+OPEN = {"allow_http": True, "allow_private": True}
+UNCALLED = "http://127.0.0.1:4399/never-called"
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node") / "data"
+    with serving_api(folder, callbacks=OPEN, imports=OPEN) as api:
+        yield api
+
+
+@pytest.fixture
+def old(client):
+    folder = unique("old") + "/"
+    for name in "app", "sub/lib":
+        client.repositories.create(folder + name)
+    return folder
+
+
+@pytest.fixture
+def new():
+    return unique("new") + "/"
+
+
+@pytest.fixture
+def before_entries(api, monkeypatch):
+    """Calls a function in a thread with each of a move's commands, before it is proposed."""
+    core, lock = api.under_test.edge.folder_moves.core, asyncio.Lock()
+    propose, hooks = core.propose, []
+
+    async def hooked(group, command, *arguments, **named):
+        is_step = command.change_access.HasField("only_if") or command.HasField("rename_path")
+        if not (is_step and hooks):
+            return await propose(group, command, *arguments, **named)
+        async with lock:
+            await asyncio.to_thread(hooks[-1], command)
+            return await propose(group, command, *arguments, **named)
+
+    monkeypatch.setattr(core, "propose", hooked)
+    return hooks.append
+
+
+def once(condition, action):
+    todo = [action]
+    return lambda command: todo and condition(command) and todo.pop()()
+
+
+def is_rename(command):
+    return command.HasField("rename_path")
+
+
+def enters(stage):
+    def condition(command):
+        policy = command.change_access.set_policy
+        return policy.kind == "folder move" and FolderMove.FromString(policy.record).stage == stage
+
+    return condition
+
+
+def fail():
+    raise StorageFull("the disk is full", unchanged=True)
+
+
+def paths(client, folder):
+    return [one.path.removeprefix(folder) for one in client.repositories.list(folder)]
+
+
+def rules(client, folder):
+    return [one for one in client.rules.list(folder) if one.path.startswith(folder)]
+
+
+def grants(api, folder):
+    edge = api.under_test.edge
+    rows = edge.directory.many_rows(access.grants_below, folder, "", ("", ""), -1)
+    found = api.under_test.do(rows)
+    return {(row.subject, path.removeprefix(folder), row.role) for row, path in found}
+
+
+def change(api, **kind):
+    proposal = api.under_test.edge.access_changes.propose(ChangeAccess(**kind), Origin.new("admin"))
+    api.under_test.do(proposal)
+
+
+def bind(api, *repositories):
+    """Stores a binding, and returns a function that reads its paths."""
+    issuer, directory = unique("ci"), api.under_test.edge.directory
+    change(api, set_issuer=SetIssuer(name=issuer, record=Issuer(name=issuer).SerializeToString()))
+    record = Binding(name="b", repositories=repositories).SerializeToString()
+    change(api, set_policy=SetPolicy(kind="binding", scope="/", name=f"{issuer}/b", record=record))
+
+    def read():
+        rows = api.under_test.do(directory.many_rows(access.policies_on, "binding", ("/",)))
+        [row] = [row for row in rows if row.name == f"{issuer}/b"]
+        return list(Binding.FromString(row.record).repositories)
+
+    return read
+
+
+def as_user(endpoint, user):
+    return quorepo.Client(endpoint, token=user.token)
+
+
+def test_folder_moves_with_its_settings(api, client, old, new):
+    user = add_user(api, "write", old)
+    assert push_tag(api, f"{old}app")[0]
+    client.access.grant(user.user, "none", f"{old}sub/")
+    client.rules.set(old, "*", pushers=["boss"], max_repositories=1)  # already exceeded
+    client.rules.set(f"{old}sub/", "main", no_force=True)
+    client.callbacks.set(f"{old}sub/", UNCALLED, secret=SECRET)
+    binding = bind(api, f"{old}app", "other/")
+    before, request_id = grants(api, old), str(uuid.uuid4())
+
+    planned = client.repositories.rename(old, new, dry_run=True)
+    assert planned.settings == ("1 binding", "1 callback", "2 grants", "2 rules")
+    assert (planned.repository_count, paths(client, new), rules(client, new)) == (2, [], [])
+
+    for _retry in range(2):
+        moved = client.repositories.rename(old, new, request_id=request_id)
+        assert (moved.path, moved.repository_count, moved.warnings) == (new, 2, ())
+    assert paths(client, new) == ["app", "sub/lib"]
+    assert grants(api, new) == before
+    assert [rule.path for rule in rules(client, new)] == [new, f"{new}sub/"]
+    assert binding() == [f"{new}app", "other/"]
+    [callback] = callbacks_on(api.under_test.edge.directory, (f"{old}sub/", f"{new}sub/"))
+    assert (callback.scope, callback.secret) == (f"{new}sub/", SECRET)
+    assert not any([paths(client, old), rules(client, old), grants(api, old)])
+    with pytest.raises(errors.NotFound):
+        client.repositories.rename(old, unique("third") + "/")
+
+
+def test_move_interrupted_at_every_step_protects_and_finishes(
+    api, client, endpoint, old, before_entries, monkeypatch
+):
+    monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
+    team, new = unique("team") + "/", unique("new") + "/"
+    new = team + new
+    lead, user = add_user(api, "admin", team), add_user(api, "write", "/")
+    client.access.grant(lead.user, "admin", old)  # the move removes this one
+    client.access.grant(user.user, "none", f"{old}sub/")
+    client.rules.set(old, "*", pushers=["boss"])
+    ids = [one.repository_id for one in client.repositories.list(old)]
+
+    steps = itertools.count(1)
+    before_entries(lambda _: next(steps) % 2 or fail())
+    with as_user(endpoint, lead) as leads:
+        for failures in itertools.count():
+            try:
+                leads.repositories.rename(old, new)
+                break
+            except errors.ApiError as error:
+                failure = error
+            assert (failure.reason, failure.conclusion) == ("MOVE_UNFINISHED", "unknown")
+            assert "nothing was changed" not in str(failure)
+            assert failures < 30
+            app, lib = (api.under_test.edge.directory.paths_of(key)[0] for key in ids)
+            assert not push_tag(api, app, user.token)[0]
+            assert not can_fetch(api, lib, user.token)
+
+    assert failures > 8
+    assert paths(client, new) == ["app", "sub/lib"]
+    assert not any([rules(client, old), grants(api, old)])
+
+
+def test_concurrent_attempts_finish_one_move(api, client, old, new, monkeypatch):
+    monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
+    for number in range(4):
+        add_user(api, "read", f"{old}{number}/")
+        client.rules.set(f"{old}{number}/", "main", no_force=True)
+    before, request_id = grants(api, old), str(uuid.uuid4())
+
+    def move(_attempt):
+        return client.repositories.rename(old, new, request_id=request_id).repository_count
+
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(move, range(3))) == [2] * 3
+    assert (grants(api, new), len(rules(client, new))) == (before, 4)
+    assert not any([rules(client, old), grants(api, old)])
+
+
+def test_command_reports_the_plan_and_an_unfinished_move(endpoint, old, new, before_entries):
+    def run(*options):
+        environment = {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
+        return CliRunner().invoke(rename, [old, new, *options], env=environment)
+
+    assert f"would rename {old} to {new}, with 2 repositories" in run("--dry-run").output
+    before_entries(once(is_rename, fail))
+    assert run().exit_code == 7
+    assert run().output == f"renamed {old} to {new}, with 2 repositories\n"
+
+
+def test_repository_created_during_the_move_goes_along(client, old, new, before_entries):
+    client.rules.set(old, "main", no_force=True)
+    create = lambda: client.repositories.create(f"{old}a-late")  # noqa: E731
+    before_entries(once(enters(FolderMove.STAGE_CLEARING), create))
+    assert client.repositories.rename(old, new).repository_count == 3
+    assert not any([paths(client, old), rules(client, old)])
+
+
+def test_repository_created_while_clearing_keeps_the_rules(client, old, new, before_entries):
+    client.rules.set(old, "main", no_force=True)
+
+    def removes_rule(command):
+        policy = command.change_access.set_policy
+        return (policy.kind, policy.scope) == ("rule", old)
+
+    before_entries(once(removes_rule, lambda: client.repositories.create(f"{old}late")))
+    [warning] = client.repositories.rename(old, new).warnings
+    assert "got a repository" in warning
+    assert paths(client, old) == ["late"]
+    assert rules(client, old)
+
+
+def test_revocation_during_the_move_is_not_lost(api, client, old, new, before_entries):
+    user = add_user(api, "read", old)
+    before_entries(once(is_rename, lambda: client.access.revoke(user.user, old)))
+    with pytest.raises(errors.ApiError, match=f"only one of the folders has .*{user.user}"):
+        client.repositories.rename(old, new, allow_weaker=True, allow_losses=True)
+    with pytest.raises(errors.ApiError, match="is unfinished"):
+        client.repositories.rename(f"{new}sub/", unique("third") + "/")
+
+    client.access.revoke(user.user, new)
+    assert client.repositories.rename(old, new).repository_count == 2
+    assert not grants(api, new)
+
+
+def test_used_or_nested_target_is_refused(api, client, old):
+    with_rule, with_grant, with_deleted, with_one = (unique("used") + "/" for _ in range(4))
+    client.rules.set(f"{with_rule}sub/", "main", no_force=True)
+    add_user(api, "read", with_grant)
+    for folder in with_deleted, with_one:
+        client.repositories.create(f"{folder}x")
+    client.repositories.delete(f"{with_deleted}x")
+
+    for target in with_rule, with_grant, with_deleted, with_one:
+        with pytest.raises(errors.AlreadyExists):
+            client.repositories.rename(old, target, allow_weaker=True, allow_losses=True)
+    for source, target in (old, f"{old}in/"), (f"{old}sub/", old), ("/", old), (old, ".importing/"):
+        with pytest.raises(errors.InvalidArgument):
+            client.repositories.rename(source, target)
+
+
+def test_weaker_parents_need_an_option(api, client, old, new):
+    source, target = f"{old}sub/", f"{new}sub/"
+    user, excluded = add_user(api, "read", new), add_user(api, "read", "/")
+    client.access.grant(excluded.user, "none", old)
+    client.rules.set(old, "main", no_force=True, pushers=["a", "b"])
+    client.rules.set(new, "main", no_force=True, pushers=["a"])
+    client.rules.set(old, "release/*", no_delete=True)
+    bind(api, new)
+
+    for dry_run in True, False:
+        with pytest.raises(errors.ApiError) as refused:
+            client.repositories.rename(source, target, dry_run=dry_run, allow_losses=True)
+        for named in user.user, excluded.user, "'release/*'", "binding", "nothing was changed":
+            assert named in str(refused.value)
+        assert "'main'" not in str(refused.value)
+    assert len(client.repositories.rename(source, target, allow_weaker=True).warnings) == 4
+
+
+def test_new_parents_rules_and_quota_refuse_before_anything_moves(api, client, old, new):
+    assert push_tag(api, f"{old}sub/lib")[0]
+    for limit in {"max_repositories": 1}, {"max_total_bytes": 1}, {"pushers": ["boss"]}:
+        client.rules.set(new, "*", replace=True, **limit)
+        with pytest.raises(errors.PermissionDenied):
+            client.repositories.rename(old, f"{new}in/")
+    assert paths(client, old) == ["app", "sub/lib"]
+
+
+def test_tenant_moves_no_higher_admins_limit_or_binding(api, client, endpoint, old, new):
+    user = add_user(api, "write", old)
+    with as_user(endpoint, user) as tenant:
+        for folder in old, new:
+            with pytest.raises(errors.PermissionDenied):
+                tenant.repositories.rename(old, f"{new}in/")
+            client.access.grant(user.user, "admin", folder)
+
+        client.rules.set(old, "*", max_total_bytes=10**9)
+        with pytest.raises(errors.PermissionDenied, match="only an admin of '/'"):
+            tenant.repositories.rename(old, f"{new}in/")
+        client.rules.remove(old, "*")
+
+        binding = bind(api, old)
+        for path in old, f"{old}app":
+            tenant.rules.set(path, "*", max_file_bytes=10**6)
+        with pytest.raises(errors.ApiError, match="--allow-losses"):
+            tenant.repositories.rename(old, f"{new}in/")
+        tenant.repositories.rename(old, f"{new}in/", allow_losses=True)
+    assert binding() == [old]
+    assert [rule.set_from for rule in rules(client, new)] == [f"{new}in/"] * 2
+
+
+def test_deleted_repository_keeps_its_protection(api, client, old, new):
+    user = add_user(api, "read", "/")
+    client.access.grant(user.user, "none", old)
+    deleted = client.repositories.delete(f"{old}app")
+    with pytest.raises(errors.ApiError, match="--allow-losses"):
+        client.repositories.rename(old, new)
+
+    [warning] = client.repositories.rename(old, new, allow_losses=True).warnings
+    assert f"{old}app" in warning
+    client.repositories.undelete(deleted.repository_id)
+    assert not can_fetch(api, f"{old}app", user.token)
+
+
+def test_webhook_whose_owner_would_be_no_admin_needs_an_option(api, client, endpoint, old, new):
+    with as_user(endpoint, add_user(api, "admin", old)) as owner:
+        hook = owner.webhooks.add(f"{old}sub/", UNCALLED, secret=SECRET)
+    with pytest.raises(errors.ApiError, match=r"webhook .* stops"):
+        client.repositories.rename(f"{old}sub/", new)
+    client.repositories.rename(f"{old}sub/", f"{old}other/")
+    client.webhooks.remove(f"{old}other/", hook.id)
+
+
+def test_mirrored_folder_does_not_move(client, old, new):
+    client.mirrors.add(f"{old}cache/", UNCALLED + "/", "pull", folder=MirrorFolder())
+    with pytest.raises(errors.ApiError, match="is a mirrored folder"):
+        client.repositories.rename(old, new, allow_weaker=True, allow_losses=True)
+    with pytest.raises(errors.ApiError, match="is a mirrored folder"):
+        client.repositories.rename(f"{old}sub/", f"{old}cache/sub/")
+
+
+@pytest.mark.parametrize("is_sending", [True, False])
+def test_webhook_gets_each_event_once(
+    api, client, old, new, before_entries, monkeypatch, is_sending
+):
+    for name in ("_SAVE_S", "_LEAD_S"):
+        monkeypatch.setattr(dispatch, name, 0.05)
+    monkeypatch.setattr(outbox, "_PAUSE_MAX_S", 0.1)
+    edge = api.under_test
+
+    def push(path):
+        assert push_tag(api, path)[0]
+
+    with receiving() as receiver:
+        hook = client.webhooks.add(old, receiver.url, secret=SECRET, events=["push", "repository"])
+        receiver.status = lambda _: 503
+        push(f"{old}app")
+        before_entries(once(is_rename, lambda: push(f"{old}app")))
+        with edge.running(edge.edge.dispatch.job()):
+            [failed, *_] = receiver.wait(1, 503)
+            if is_sending:
+                client.repositories.rename(old, new)
+                receiver.settle()
+                receiver.status = lambda _: 202
+                receiver.wait(4)
+                finished = lambda: [one.state for one in client.webhooks.deliveries(new)]  # noqa: E731
+                eventually(lambda: finished() == ["delivered"] * 4)
+        if not is_sending:
+            client.repositories.rename(old, new)
+        receiver.settle()
+        receiver.status = lambda _: 202
+
+        client.webhooks.add(new, "", replaces=hook.id)
+        client.repositories.create(f"{old}stranger")
+        client.repositories.rename(f"{new}app", f"{new}last")
+        with edge.running(edge.edge.dispatch.job()):
+            taken = receiver.wait(5)
+            eventually(lambda: len(client.webhooks.deliveries(new)) >= 5)
+        client.webhooks.remove(new, hook.id)
+
+    assert len({one.id for one in taken}) == len(receiver.wait(5)) == 5
+    assert failed.id in {one.id for one in taken}
+    assert all(one.is_signed_with(SECRET) and b"stranger" not in one.content for one in taken)
+    assert not list(client.webhooks.list(old))
+
+
+def test_slashes_still_name_a_repository_without_such_a_folder(client, old):
+    assert client.repositories.rename(f"{old}app/", f"{old}other/").path == f"{old}other"
+
+
+def test_dry_run_of_one_repository_refuses_and_warns_alike(api, client, old, new):
+    user = add_user(api, "read", new)
+    client.rules.set(old, "main", no_force=True)
+    client.callbacks.set(old, UNCALLED, secret=SECRET, renames=True)
+    with pytest.raises(errors.AlreadyExists):
+        client.repositories.rename(f"{old}app", f"{old}sub/lib", dry_run=True)
+    with pytest.raises(errors.NotFound):
+        client.repositories.rename(f"{old}none", f"{old}app", dry_run=True)
+    assert client.repositories.rename(f"{old}app", f"{old}b", dry_run=True).path == f"{old}b"
+
+    client.callbacks.remove(old)
+    planned = client.repositories.rename(f"{old}app", f"{new}app", dry_run=True)
+    assert user.user in planned.warnings[0]
+    assert paths(client, new) == []
+    assert client.repositories.rename(f"{old}app", f"{new}app") == planned
