@@ -61,7 +61,11 @@ class RepositoryPurges:
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         group, row = await self._tombstone(request, origin)
         response = await self.describe(group, row, request.forks_after)
-        if not request.dry_run:
+        if request.dry_run:  # a retry of the purge itself could no longer tell the sizes
+            key = row.repository_id
+            found = await self._reads.states.in_group(group, lambda state: summaries(state, [key]))
+            response.pack_bytes, response.lfs_bytes, _ = found[key]
+        else:
             timeout_s = time_left_s(context, math.inf)
             await self._purges.purge(group, row.repository_id, origin, timeout_s)
         return response
@@ -115,9 +119,6 @@ class RepositoryPurges:
             group, lambda state: sharing_repositories(state, row.repository_id)
         )
         page = [fork for fork in forks if fork[0] > after][:_FORKS_MAX]
-        size = await self._reads.states.in_group(
-            group, lambda state: summaries(state, [row.repository_id])[row.repository_id]
-        )
 
         def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
             return [
@@ -136,6 +137,4 @@ class RepositoryPurges:
             forks=await self._reads.states.in_group(GROUP_DIRECTORY, named),
             fork_count=len(forks),
             has_backup=bool(self._backup.url),
-            pack_bytes=size.pack_bytes,
-            lfs_bytes=size.lfs_bytes,
         )
