@@ -70,7 +70,9 @@ class LfsEndpoint:
             try:
                 return await handler(request)
             except QuorepoError as error:
-                self.metrics.errors.labels(error.reason).inc()
+                # git-lfs sends its credential only after a 401.
+                if request.headers.get("Authorization") or not isinstance(error, Unauthenticated):
+                    self.metrics.errors.labels(error.reason).inc()
                 if early_status is None and request.writer.output_size and request.transport:
                     request.transport.abort()  # a second answer would pass for a part of the file
                 return _error_answer(error)

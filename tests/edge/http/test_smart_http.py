@@ -112,7 +112,11 @@ def test_a_post_of_another_content_type_is_refused(server: EdgeUnderTest, path: 
     assert answer.status == 415
 
 
-def test_only_a_wrong_credential_counts_as_an_error(server: EdgeUnderTest, path: str) -> None:
+@pytest.mark.parametrize(
+    ("method", "tail"),
+    [("GET", "info/refs?service=git-upload-pack"), ("POST", "info/lfs/objects/batch")],
+)
+def test_only_a_wrong_credential_counts_as_an_error(server, path, method, tail) -> None:
     def counted() -> float:
         labels = {"reason": "UNAUTHENTICATED"}
         return (
@@ -120,12 +124,12 @@ def test_only_a_wrong_credential_counts_as_an_error(server: EdgeUnderTest, path:
         )
 
     before = counted()
-    target = f"/{path}/info/refs?service=git-upload-pack"
-    assert request(server, "GET", target, authorized=False).status == 401
+    target = f"/{path}.git/{tail}"
+    assert request(server, method, target, authorized=False).status == 401
     assert counted() == before
 
     wrong = {"Authorization": "Bearer wrong"}
-    assert request(server, "GET", target, headers=wrong, authorized=False).status == 401
+    assert request(server, method, target, headers=wrong, authorized=False).status == 401
     assert counted() == before + 1
 
 
