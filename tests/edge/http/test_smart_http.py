@@ -112,11 +112,8 @@ def test_a_post_of_another_content_type_is_refused(server: EdgeUnderTest, path: 
     assert answer.status == 415
 
 
-@pytest.mark.parametrize(
-    ("method", "tail"),
-    [("GET", "info/refs?service=git-upload-pack"), ("POST", "info/lfs/objects/batch")],
-)
-def test_only_a_wrong_credential_counts_as_an_error(server, path, method, tail) -> None:
+@pytest.mark.parametrize("tail", ["info/refs?service=git-upload-pack", "info/lfs/locks"])
+def test_only_a_wrong_credential_counts_as_an_error(server, path, tail) -> None:
     def counted() -> float:
         labels = {"reason": "UNAUTHENTICATED"}
         return (
@@ -125,11 +122,11 @@ def test_only_a_wrong_credential_counts_as_an_error(server, path, method, tail) 
 
     before = counted()
     target = f"/{path}.git/{tail}"
-    assert request(server, method, target, authorized=False).status == 401
+    assert request(server, "GET", target, authorized=False).status == 401
     assert counted() == before
 
     wrong = {"Authorization": "Bearer wrong"}
-    assert request(server, method, target, headers=wrong, authorized=False).status == 401
+    assert request(server, "GET", target, headers=wrong, authorized=False).status == 401
     assert counted() == before + 1
 
 
