@@ -155,6 +155,11 @@ class ArchivedLog:
             for index, one in enumerate(segment.entries, segment.first_index)
         ]
 
+    def gap(self, first_index: int, last_index: int) -> Hole:
+        """Returns the hole that a gap segment stands for."""
+        span = f"{first_index} to {last_index}"
+        return Hole(first_index, f"the entries {span} of {self.folder} were never archived")
+
     def walk(
         self, after: int, hint: int = 0, listed: list[int] | None = None
     ) -> Generator[archive_pb2.Segment | Hole]:
@@ -193,8 +198,7 @@ class ArchivedLog:
             if found.entries:
                 yield found
             else:
-                span = f"{wanted} to {found.last_index}"
-                yield Hole(wanted, f"the entries {span} of {self.folder} were never archived")
+                yield self.gap(wanted, found.last_index)
 
             wanted = found.last_index + 1
             previous = found

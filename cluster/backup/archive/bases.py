@@ -92,12 +92,13 @@ def write_base(
     parts_max: int,
     open_tier: OpenTier | None = None,
     safeguards: archive_pb2.Safeguards | None = None,
+    gap: tuple[str, int] = ("", 0),
 ) -> WrittenBase:
     """Archives `state`, a copy of the group's state in a scratch folder of its own.
 
     The log must be archived, or skipped, up to the state's index. A
     merged pack with more than `parts_max` parts is uploaded itself. Evicted packs come from the
-    tier; raises TierFails.
+    tier; raises TierFails. `gap` is the last loss before this base, and when it was noticed.
     """
     catalog = state.with_name("catalog.sqlite3")
     with contextlib.closing(connect_reader(state, _BUSY_TIMEOUT_S)) as connection:
@@ -105,6 +106,7 @@ def write_base(
         base = archive_pb2.Base(
             index=position.applied_index, time_ms=position.log_time_ms, safeguards=safeguards
         )
+        base.gap, base.gap_ms = gap
         with contextlib.closing(_known(log, state.with_name("known.sqlite3"), base)) as known:
             started = -_STOCK_AGE_S_MAX
             while time.monotonic() - started >= _STOCK_AGE_S_MAX:

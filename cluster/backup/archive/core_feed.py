@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from quorepo.cluster.backup.archive.saved_progress import GroupProgress, SavedProgress
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
@@ -31,6 +32,8 @@ _FREE_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grow
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _POLL_INTERVAL_S = 1.0
 _SWEEP_PATIENCE_S = 3600.0  # then health says that a base holds the sweep back
+_STALLED_MS = 10_000  # a backlog of this age may be the start of an outage
+_FIRST_REPORT_MS = 30_000  # a new leader's archiver has read a working store by then
 _REQUEST_TTL_S = 5.0  # after its caller last repeated it
 
 
@@ -84,15 +87,42 @@ class ArchiveFeed:
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
+        self._saved: dict[int, GroupProgress] = {}
         self._requests: dict[bytes, tuple[archiver_pb2.BackupWish, float]] = {}
         self._news = asyncio.Event()
         self._called_at = time.monotonic()
 
-    async def run(self) -> None:
+    async def run(self, data_dir: Path) -> None:
         """Measures each group's backlog of unarchived entries at intervals, for ever."""
+        file = SavedProgress(data_dir, self._known.url, self._known.cluster_id)
+        self._saved = await asyncio.to_thread(file.read)
         while True:
             await self._measure()
+            await self._save(file)
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def _save(self, file: SavedProgress) -> None:
+        """Saves the progress of the groups whose saved one could mislead after a restart."""
+        changes = {}
+        for group, backlog in self._backlogs.items():
+            known, saved = self._known.groups[group].progress, self._saved.get(group)
+            current = GroupProgress(known.index, known.gap, known.gap_ms, known.broken_ms)
+            if not known.index or current == saved:
+                continue
+
+            # A backup that keeps up causes one write for each compaction of the log.
+            if (
+                saved is None
+                or saved._replace(log_index=known.index) != current
+                or saved.log_index < self._host.status(group).first_index
+                or now_ms() - backlog.oldest_ms > _STALLED_MS
+            ):
+                changes[group] = current
+
+        if changes:
+            groups = self._saved | changes
+            is_written = await asyncio.to_thread(file.write, groups)
+            self._saved = groups if is_written else self._saved
 
     async def _measure(self) -> None:
         for group, backlog in self._backlogs.items():
@@ -131,6 +161,11 @@ class ArchiveFeed:
             since = (backlog.oldest_ms if is_behind else 0, group.progress.broken_ms)
             group.behind_ms = max((max(1, now_ms() - ms) for ms in since if ms), default=0)
             group.unknown_ms = int((now - (backlog.unknown_since or now)) * 1000)
+            group.first_index = status.first_index
+            is_stuck = view.problems or group.unknown_ms > _FIRST_REPORT_MS
+            if is_stuck and not group.progress.index and number in self._saved:
+                saved = group.saved_progress
+                saved.index, saved.gap, saved.gap_ms, saved.broken_ms = self._saved[number]
         return view
 
     def pinned_index(self, group: int, extent: LogExtent) -> int | None:

@@ -16,7 +16,7 @@ from quorepo.v1 import backup_pb2
 if TYPE_CHECKING:  # it loads pydantic, which would slow down `quorepo status`
     from quorepo.cluster.backup.backup_config import BackupSection
 
-_GAP_SHOWN_MS = 86_400_000
+GAP_SHOWN_MS = 86_400_000
 _JOURNAL_USED_MAX = 0.5
 _BACKLOG_MS_MIN = 30_000
 _VERIFICATION_GRACE_S = 3600.0
@@ -100,7 +100,7 @@ def _add_groups(
         if known.progress.base_ms:
             group.base_time.FromMilliseconds(known.progress.base_ms)
         answer.timeline = max(answer.timeline, known.progress.timeline)
-        answer.problems.extend(_of_gap(known.progress, status.condition.clock_ms))
+        answer.problems.extend(_of_gap(number, known, reports, status.condition.clock_ms))
 
     if not any(group.behind_unknown for group in answer.groups):
         answer.behind_s = behind_ms / 1000
@@ -166,14 +166,27 @@ def _of_nodes(
 
 
 def _of_gap(
-    progress: archiver_pb2.ArchiveProgress, now_ms: int
+    group: int, known: archiver_pb2.CoreBackupGroup, reports: _Reports, now_ms: int
 ) -> Iterator[backup_pb2.BackupProblem]:
+    """Yields a group's newest gap. `known` is the view of the node that knows the group best."""
+    progress = known.saved_progress if known.saved_progress.index else known.progress
+    first_index = known.first_index
+    if not known.leading_term:  # the next leader may be the node with the longest journal
+        first_index = min(report.groups[group].first_index for report in reports.values())
+
     what = f"the archive has a gap: {progress.gap}"
-    if progress.gap and progress.broken_ms:
+    if 0 < progress.index < first_index:  # the archiver finds this only when the store answers
+        yield _warning(
+            Kind.BACKUP_GAP,
+            f"the archive has a gap: the journal of group {group} has dropped entries from "
+            f"{progress.index + 1} on, which were never archived",
+            "quorepo backup status; when the store works again, a new base closes the gap",
+        )
+    elif progress.gap and progress.broken_ms:
         yield _warning(
             Kind.BACKUP_GAP, what, "quorepo backup now waits for the base that closes it"
         )
-    elif progress.gap and now_ms - progress.gap_ms < _GAP_SHOWN_MS:
+    elif progress.gap and now_ms - progress.gap_ms < GAP_SHOWN_MS:
         step = "no action: a new base has closed it; quorepo backup list shows what is restorable"
         yield backup_pb2.BackupProblem(
             kind=Kind.BACKUP_GAP, severity="info", what=what, next_step=step

@@ -6,18 +6,20 @@ One thread calls `upload`, and another calls `keep_restorable`, so a base delays
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
 
-from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.bases import OpenTier, write_base
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
-from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.replay import EMPTY, time_text
+from quorepo.cluster.backup.archiver.backup_status import GAP_SHOWN_MS
 from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
@@ -71,11 +73,16 @@ class LedGroup:
         self._on_progress, self._open_tier = on_progress, open_tier
         self._log = ArchivedLog(timeline.archive, self._record.number, group)
         self._upload = LogUpload(
-            self._log, self._node, on_progress=on_progress, on_gap=self._note_broken
+            self._log,
+            self._node,
+            on_progress=on_progress,
+            on_gap=self._note_broken,
+            on_hole=self._note_hole,
         )
         self._needed: NeededObjects | None = None
         self._base = view.progress.base_name, view.progress.base_ms
         self._gap = view.progress.gap, view.progress.gap_ms
+        self._is_gap_open = False  # one was noticed since this leader's last base
         self._broken_ms = view.progress.broken_ms
         self._breaks = 0
         self._writes_base = False
@@ -207,7 +214,37 @@ class LedGroup:
             return str(fault)
         return ""
 
+    def _note_hole(self, hole: Hole) -> None:
+        # A log that begins late has lost nothing: the backup is younger than the cluster, or the
+        # earlier entries were erased or belong to an earlier timeline.
+        if hole.first_index == 1:
+            return
+        self._note_broken()
+        needed, until = self._needed, time_text(now_ms())
+        if needed and needed.index < hole.first_index:
+            self._note_gap(hole.why, f"from {time_text(needed.time_ms)} to {until}")
+        else:
+            self._note_gap(hole.why, f"before {until}")
+
+    def _check_log(self, index: int) -> None:
+        """Notes a hole in the unchecked log up to `index`. Checks begin at the newest base, so none
+        would find the hole after a base at `index`."""
+        if needed := self._needed:
+            after, hint = needed.index, needed.next_segment
+        else:
+            after, hint = max(self._log.bases(), default=EMPTY).log_index, 0
+        if after >= index:
+            return
+
+        with contextlib.closing(self._log.walk(after, hint)) as segments:
+            for segment in segments:
+                if segment.first_index > index:
+                    return
+                if isinstance(segment, Hole):
+                    self._note_hole(segment)
+
     def _note_gap(self, cause: str, span: str) -> None:
+        self._is_gap_open = True
         self._broken_ms = self._broken_ms or now_ms()
         self._gap = f"{cause}, so the moments {span} may not be restorable", now_ms()
         logger.warning("the archive has a gap", extra=fields(gap=self._gap[0]))
@@ -218,6 +255,8 @@ class LedGroup:
             lost = {digest for _, digest in self._lost}
             self._needed = NeededObjects(self._log, stamp, folder, lost)
         self._base = self._log.base_name(stamp), stamp.made_ms
+        if self._needed.gap[1] > self._gap[1]:  # as after a restart of all nodes
+            self._gap = _if_recent(self._needed.gap)
         return self._needed
 
     def _reason_for_base(self, requests: Sequence[archiver_pb2.BackupWish]) -> str:
@@ -262,6 +301,8 @@ class LedGroup:
             index = self._node.copy_state(group, state)
             self._node.read_index(group)  # the core hears of an applied entry after the state
             self._upload.archive_up_to(index)
+            if not self._is_gap_open:
+                self._check_log(index)
             written = write_base(
                 self._log,
                 state,
@@ -269,7 +310,9 @@ class LedGroup:
                 self._config.parts_max,
                 self._open_tier,
                 self._safeguards(),
+                _if_recent(self._gap),
             )
+        self._is_gap_open = False
         # A file may have come back during the base, so it is useless only at its second failure.
         self._lost = {k: self._files(*k) if k in self._lost else set() for k in written.lost}
         self._load_lost()
@@ -282,3 +325,8 @@ class LedGroup:
         """Returns the modification times of a pack's files on this disk, in nanoseconds."""
         paths = {path for place in self._upload.places(repository_id, digest) for path in place}
         return {path.stat().st_mtime_ns for path in paths if path.exists()}
+
+
+def _if_recent(gap: tuple[str, int]) -> tuple[str, int]:
+    """Returns a gap's text and time as long as health shows it, and then no gap."""
+    return gap if now_ms() - gap[1] < GAP_SHOWN_MS else ("", 0)

@@ -10,7 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from quorepo.cluster.backup.archive.archived_log import SEGMENT_ENTRIES_MAX, ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.archived_log import (
+    SEGMENT_ENTRIES_MAX,
+    ArchivedLog,
+    Hole,
+    Stamp,
+)
 from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import (
@@ -45,12 +50,15 @@ class LogUpload:
         *,
         on_progress: Callable[[], None],
         on_gap: Callable[[], None],
+        on_hole: Callable[[Hole], None] = lambda hole: None,
     ) -> None:
-        """`on_gap` is called before `index` passes entries that the archive will never have."""
+        """`on_gap` is called before entries are skipped, and `on_hole` once the archive has a gap
+        segment for them. Both come before `index` passes those entries."""
         self.log = log
         self.places = functools.partial(node.places, log.group)
         self.index = 0  # up to here the archive's log is known to be this cluster's
         self._node, self._on_progress, self._on_gap = node, on_progress, on_gap
+        self._on_hole = on_hole
         self._chain: Chain | None = None
         self._lock = threading.RLock()
         self._purge_index = 0  # of the last purge that was noted
@@ -148,7 +156,13 @@ class LogUpload:
             self._on_gap()
             chain.begin_after(applied)
         self._compare_end(chain)
+        if chain.last_index > base_index:
+            self._report_hole(chain)
         return chain
+
+    def _report_hole(self, chain: Chain) -> None:
+        if chain.last_segment and not chain.last_entry:
+            self._on_hole(self.log.gap(chain.last_segment, chain.last_index))
 
     def _append(self, chain: Chain, index: int) -> None:
         group, first = self.log.group, chain.last_index + 1
@@ -171,6 +185,7 @@ class LogUpload:
             if (chain.last_index, chain.last_entry) == (last.index, (last.term, last.time_ms)):
                 return
         self._compare_end(chain)
+        self._report_hole(chain)
 
     def _compare_end(self, chain: Chain) -> None:
         """Checks that the archive's last entry is this cluster's, by term and time. Disks that were

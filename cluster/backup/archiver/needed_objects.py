@@ -52,8 +52,9 @@ class NeededObjects:
         base = log.base(stamp)
         self.base_bytes = base.state.size_bytes + base.catalog.size_bytes
         self.safeguards = base.safeguards
+        self.gap = base.gap, base.gap_ms
         self.log_bytes = 0  # of the segments and packs since
-        self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
+        self.index, self.time_ms, self.next_segment = base.index, base.time_ms, base.segment
         self._seen: set[str] = set()
         self._seen_list: list[str] = []  # for samples
         self._unseen = {log.base_name(stamp)}
@@ -130,7 +131,7 @@ class NeededObjects:
 
     def _follow(self, index: int) -> None:
         log, marks = self._log, self._log.archive.marks()
-        with contextlib.closing(log.walk(self.index, self._next_segment)) as segments:
+        with contextlib.closing(log.walk(self.index, self.next_segment)) as segments:
             for segment in segments:
                 if isinstance(segment, Hole):
                     raise ArchiveDamaged(segment.why)
@@ -139,7 +140,7 @@ class NeededObjects:
                 for blob in (Blob.of_pack(one.pack) for one in segment.packs if is_blob(one)):
                     self._need(blob, marks)
                     self.log_bytes += blob.size_bytes
-                self.index, self._next_segment = segment.last_index, segment.last_index + 1
+                self.index, self.next_segment = segment.last_index, segment.last_index + 1
                 self.time_ms = segment.entries[-1].time_ms
                 if self.index >= index:
                     return

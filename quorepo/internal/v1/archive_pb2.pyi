@@ -174,6 +174,8 @@ class Base(_message.Message):
     SEGMENT_FIELD_NUMBER: _builtins.int
     PACK_BYTES_FIELD_NUMBER: _builtins.int
     SAFEGUARDS_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    GAP_MS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     time_ms: _builtins.int
     """log time"""
@@ -183,6 +185,12 @@ class Base(_message.Message):
     """first index of the segment that has, or will have, the next entry"""
     pack_bytes: _builtins.int
     """of the state's packs and their indexes"""
+    gap: _builtins.str
+    """The last loss before this base, if it was recent. A leader checks only the log after the newest base.
+    for people
+    """
+    gap_ms: _builtins.int
+    """when it was noticed, in Unix time"""
     @_builtins.property
     def state(self) -> Global___BaseFile: ...
     @_builtins.property
@@ -204,10 +212,12 @@ class Base(_message.Message):
         segment: _builtins.int = ...,
         pack_bytes: _builtins.int = ...,
         safeguards: Global___Safeguards | None = ...,
+        gap: _builtins.str = ...,
+        gap_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "safeguards", b"safeguards", "state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "index", b"index", "made_ms", b"made_ms", "pack_bytes", b"pack_bytes", "safeguards", b"safeguards", "segment", b"segment", "state", b"state", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "gap", b"gap", "gap_ms", b"gap_ms", "index", b"index", "made_ms", b"made_ms", "pack_bytes", b"pack_bytes", "safeguards", b"safeguards", "segment", b"segment", "state", b"state", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -288,6 +288,8 @@ class CoreBackupGroup(_message.Message):
     BEHIND_ENTRIES_FIELD_NUMBER: _builtins.int
     SEGMENT_FULL_FIELD_NUMBER: _builtins.int
     UNKNOWN_MS_FIELD_NUMBER: _builtins.int
+    FIRST_INDEX_FIELD_NUMBER: _builtins.int
+    SAVED_PROGRESS_FIELD_NUMBER: _builtins.int
     leading_term: _builtins.int
     """0: this node does not lead"""
     applied_index: _builtins.int
@@ -296,9 +298,15 @@ class CoreBackupGroup(_message.Message):
     segment_full: _builtins.bool
     unknown_ms: _builtins.int
     """For how long the group has had a leader, but no progress is known."""
+    first_index: _builtins.int
+    """the journal cannot supply this entry or an earlier one, unless it is 1"""
     @_builtins.property
     def progress(self) -> Global___ArchiveProgress:
         """the leader's last report"""
+
+    @_builtins.property
+    def saved_progress(self) -> Global___ArchiveProgress:
+        """The index and gap of an earlier report. Only set while no progress is known, and the archiver fails or hangs."""
 
     def __init__(
         self,
@@ -310,10 +318,12 @@ class CoreBackupGroup(_message.Message):
         behind_entries: _builtins.int = ...,
         segment_full: _builtins.bool = ...,
         unknown_ms: _builtins.int | None = ...,
+        first_index: _builtins.int = ...,
+        saved_progress: Global___ArchiveProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "progress", b"progress", "unknown_ms", b"unknown_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "progress", b"progress", "saved_progress", b"saved_progress", "unknown_ms", b"unknown_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "applied_index", b"applied_index", "behind_entries", b"behind_entries", "behind_ms", b"behind_ms", "leading_term", b"leading_term", "progress", b"progress", "segment_full", b"segment_full", "unknown_ms", b"unknown_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "applied_index", b"applied_index", "behind_entries", b"behind_entries", "behind_ms", b"behind_ms", "first_index", b"first_index", "leading_term", b"leading_term", "progress", b"progress", "saved_progress", b"saved_progress", "segment_full", b"segment_full", "unknown_ms", b"unknown_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__unknown_ms: _TypeAlias = _typing.Literal["unknown_ms"]  # noqa: Y015
     _WhichOneofArgType__unknown_ms: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms"]  # noqa: Y015

@@ -36,6 +36,7 @@ _DERIVED = rf"{_REPOSITORY}objects/info/quorepo-\w+\."
 _STATE_TEST = "system/cluster/disk/test_damaged_state.py"
 _RECOVERY_TEST = "unit/cluster/backup/site/test_failing_entries.py"
 _FAILURE_TEST = "unit/cluster/test_last_failure.py"
+_PROGRESS_TEST = "unit/cluster/backup/archiver/test_gap_reports.py"
 _SAFEGUARDS_TEST = "unit/cluster/members/test_safeguards.py"
 _SMALL_TEST = "unit/cluster/disk/test_small_files.py"  # only a tier or a large site has them
 
@@ -76,6 +77,7 @@ KINDS = {
     "clock": Kind("clock-seen", HARMLESS),
     "safeguards": Kind(r"safeguards\.json", REPAIRED, tested_by=_SAFEGUARDS_TEST),
     "last failure": Kind(r"last-failure\.json", HARMLESS, tested_by=_FAILURE_TEST),
+    "backup's progress": Kind(r"backup-progress\.json", REPAIRED, tested_by=_PROGRESS_TEST),
     "probe": Kind("disk-probe", REPAIRED),
     "never read": Kind(r"lock|journal/LOCK|spare-room|spare-inodes/.*|url-answered-\w+", HARMLESS),
     "before an acceptance": Kind(r"before-accept/.*", HARMLESS, tested_by=_STATE_TEST),

@@ -53,6 +53,9 @@ def led(**values):
         ({"journal_used": 0.6, **led(behind_ms=301_000)}, "behind backlog"),
         (led(progress={"gap": "x", "gap_ms": NOW_MS}), "gap"),
         (led(progress={"gap": "x", "gap_ms": NOW_MS - DAY_MS}), ""),
+        (led(progress={"index": 7}, first_index=7), ""),
+        (led(progress={"index": 7}, first_index=8), "gap"),
+        (led(progress={"index": 7}, first_index=8, leading_term=0), ""),  # n2 may have entry 8
         ({"survey": {"verified_ms": NOW_MS}}, "unsound"),
         ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": NOW_MS - DAY_MS})}, ""),
         ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": DAY_MS})}, "unverified"),
