@@ -462,6 +462,12 @@ def test_the_hold_adds_one_variable_and_no_key_that_an_older_image_refuses(offli
     assert held == usual
 
 
+def test_every_pod_gets_the_labels_and_annotations_of_the_values(everything):
+    for pod in pods_of(everything):
+        assert EVERYTHING["podLabels"].items() <= pod["metadata"]["labels"].items()
+        assert EVERYTHING["podAnnotations"].items() <= pod["metadata"]["annotations"].items()
+
+
 def test_only_nodes_get_traffic_and_count_for_the_budget(everything):
     selectors = [one["spec"]["selector"] for key, one in everything.items() if key[0] == "Service"]
     budget = only(everything, "PodDisruptionBudget")["spec"]

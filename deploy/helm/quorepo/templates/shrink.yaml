@@ -55,9 +55,11 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "quorepo.releaseLabels" . | nindent 8 }}
-        app.kubernetes.io/component: shrink
+        {{- merge (dict "app.kubernetes.io/component" "shrink") (include "quorepo.releaseLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
       annotations:
+        {{- with omit .Values.podAnnotations "quorepo.toml" }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         quorepo.toml: |
           {{- include "quorepo.toml" . | trim | nindent 10 }}
     spec:
