@@ -9,15 +9,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import random
 import re
 import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import obstore
@@ -40,12 +41,33 @@ from quorepo.storage.disk.layout import fsync_dir, fsync_file
 from quorepo.storage.disk.ownership import owner_of_new_files, user_name
 from quorepo.storage.failpoints import failpoint
 
+if TYPE_CHECKING:
+    from obstore import ObjectMeta
+
 TIMEOUT_S = 120.0
 INCOMING = "incoming"  # files that do not have their names yet, and probes; an expiry deletes them
 PROBE = "conditional-write"
 _LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
 _LARGE_AT_ONCE = 32  # about the most large objects that one process moves at a time
 _SLOW_LINK_TIMEOUTS = 5  # then a piece of 8 MiB needs 112 kbit/s
+_PAUSE_S_MIN, _PAUSE_S_MAX, _PAUSE_FACTOR = 0.1, 2.0, 3  # between two attempts
+
+# For each kind of store: obstore's options, and the variables from which it reads them.
+_CREDENTIAL_VARIABLES: dict[str, dict[str, tuple[str, ...]]] = {
+    "s3": {
+        "aws_access_key_id": ("AWS_ACCESS_KEY_ID",),
+        "aws_secret_access_key": ("AWS_SECRET_ACCESS_KEY",),
+        "aws_session_token": ("AWS_SESSION_TOKEN",),
+    },
+    "az": {
+        "account_key": ("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY"),
+        "sas_key": ("AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_SAS_TOKEN"),
+        "token": ("AZURE_STORAGE_TOKEN",),
+        "client_id": ("AZURE_STORAGE_CLIENT_ID", "AZURE_CLIENT_ID"),
+        "client_secret": ("AZURE_STORAGE_CLIENT_SECRET", "AZURE_CLIENT_SECRET"),
+        "tenant_id": ("AZURE_STORAGE_TENANT_ID", "AZURE_TENANT_ID"),
+    },
+}
 
 _CREDENTIALS = (
     "correct the credentials in the environment (a node reads them when it starts); for an AWS "
@@ -67,13 +89,34 @@ _REFUSALS = (
         "check AWS_ROLE_ARN, the role's trust policy, and the account's OpenID Connect provider",
     ),
     (
+        r"Error performing token request.*status code: 40[0134]",
+        "the token service of Azure or Google refuses the credentials",
+        "check the client, its secret or key, and the federation of a workload identity",
+    ),
+    (
+        r"Error reading federated token file|Failed to read (EKS )?token file",
+        "the file with the workload identity's token is unreadable",
+        "check AWS_WEB_IDENTITY_TOKEN_FILE or AZURE_FEDERATED_TOKEN_FILE, and the file's mode",
+    ),
+    (
         r"InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken|AuthenticationFailed"
-        r"|401 Unauthorized|Missing (AccessKeyId|SecretAccessKey)",
+        r"|401 Unauthorized|\(code: 401\)|Missing (AccessKeyId|SecretAccessKey)"
+        r"|TokenRefreshRequired|InvalidAuthenticationInfo|Invalid Access Key|SAS (key|query pair)",
         "the credentials are wrong or have expired",
         _CREDENTIALS,
     ),
     (
-        r"Unable to (open|decode) service account file",
+        r"Account must be specified",
+        "the URL names no storage account",
+        "give the account in the URL: ?account_name=NAME",
+    ),
+    (
+        r"KMS\.(Disabled|NotFound|KMSInvalidState|InvalidKeyUsage|AccessDenied)Exception",
+        "the bucket's KMS key is disabled, missing or denied",
+        "enable the key, and check its policy",
+    ),
+    (
+        r"Unable to (open|decode) service account file|RSA key|[Pp]em file",
         "the Google credentials file is unreadable or invalid",
         "name the key of a service account in GOOGLE_APPLICATION_CREDENTIALS",
     ),
@@ -105,7 +148,7 @@ _REFUSALS = (
         "repeat the command when the object is older than the bucket's retention",
     ),
     (
-        r"403 Forbidden|AccessDenied",
+        r"403 Forbidden|AccessDenied|\(code: 403\)",  # the last is within a batch deletion
         "the store denies access: the credentials are wrong or lack this right",
         "check the credentials in the environment, and the bucket's policy",
     ),
@@ -152,6 +195,15 @@ _REFUSALS = (
         "check the certificate, and this machine's clock",
     ),
 )
+# Transient faults that obstore may not retry. It retries a failed connect, 408, 429 and 5xx, but a
+# broken connection only for a read or an overwrite, and not within a listing's body. See
+# client/retry.rs of the crate object_store.
+_TRANSIENT = re.compile(
+    r"HttpError \{\s*kind: (Interrupted|Request|Decode|Unknown)"
+    r"|<Code>(RequestTimeout|IncompleteBody|BadDigest|ConditionalRequestConflict|OperationAborted)<"
+    r"|\(code: (408|429|50[0234]|InternalError|ServiceUnavailable|SlowDown)\)"  # within a batch
+)
+_RETRIED_BY_OBSTORE = re.compile(r", after \d+ retries")
 # Why a connection failed, in obstore's debug text: a certificate, a lookup, or a system call.
 _CONNECTION_FAULT = re.compile(
     r'InvalidCertificate\(\s*(?P<certificate>\w+)|"(?P<lookup>failed to lookup address[^"]*)"'
@@ -167,13 +219,43 @@ class Listed(NamedTuple):
     modified_ms: int
 
 
+class _Attempts:
+    """Retries one request after transient faults, for a period from the first fault."""
+
+    def __init__(self, period_s: float) -> None:
+        self.has_retried = False  # so an attempt that seemed to fail may have taken effect
+        self._period_s, self._pause_s = period_s, _PAUSE_S_MIN
+        self._deadline: float | None = None
+
+    def run[T](self, request: Callable[[], T]) -> T:
+        """Returns the request's result, or raises its last error."""
+        while True:
+            try:
+                return request()
+            except BaseError as error:
+                self.has_retried |= bool(_RETRIED_BY_OBSTORE.search(str(error)))
+                if not self._may_retry(error):
+                    raise
+
+            self.has_retried = True
+            time.sleep(random.uniform(self._pause_s / 2, self._pause_s))  # noqa: S311 - jitter
+            self._pause_s = min(_PAUSE_FACTOR * self._pause_s, _PAUSE_S_MAX)
+
+    def _may_retry(self, error: BaseError) -> bool:
+        if not _TRANSIENT.search(str(error)) or isinstance(store_error("", error), ArchiveRefused):
+            return False
+        self._deadline = self._deadline or time.monotonic() + self._period_s
+        return time.monotonic() < self._deadline
+
+
 class Bucket:
     """Reads, writes and lists the objects below one URL of an object store or a folder."""
 
     def __init__(self, url: str, *, create: bool = False, timeout_s: float = TIMEOUT_S) -> None:
         """Opens the store; `create` makes a missing folder. Raises InvalidArgument for a wrong URL.
 
-        A store may be silent for `timeout_s`. A failed request is repeated for a quarter of that.
+        A store may be silent for `timeout_s`. After a transient fault, a request is retried for a
+        quarter of that.
         """
         self.url, self._timeout_s = StoreUrl.parse(url), timeout_s
         self._denies_taken_names = self._is_link_slow = False
@@ -193,28 +275,34 @@ class Bucket:
 
     def check_conditional_writes(self) -> None:
         """Raises ArchiveUnusable for a store that would let two writers create one name."""
-        if self.create(PROBE, b"") and self.create(PROBE, b""):
+        # The contents differ, or a retry of the second write would take the first for its own.
+        if self.create(PROBE, b"") and self.create(PROBE, b"overwritten"):
             raise self._unconditional()
         if self._denies_taken_names:  # so does a store that denies all writes
             self.create(f"{INCOMING}/{uuid.uuid4().hex}", b"")
 
     def create(self, name: str, data: bytes) -> bool:
-        """Writes an object durably. Returns False, and changes nothing, if the name is taken."""
+        """Writes an object durably. Returns False, and changes nothing, if the name is taken.
+
+        A retry may find the name taken by its own first attempt. It then returns True if the object
+        has these bytes.
+        """
+        attempts = self._attempts()
         with self._doing(f"write {name} to"):
             failpoint("archive.create.before")
             try:
-                self._put(name, data, overwrite=False)
+                attempts.run(lambda: self._put(name, data, overwrite=False))
             except AlreadyExistsError, PreconditionError:
                 # S3 also answers so while a rival's write is under way, which may still fail.
                 if self.exists(name):
-                    return False
+                    return self._is_own(name, data, attempts)
                 raise
             except PermissionDeniedError:
                 # A store may check the right to overwrite before it checks the condition.
                 with contextlib.suppress(ArchiveUnavailable):  # the first answer says more
                     if self.exists(name):
                         self._denies_taken_names = True
-                        return False
+                        return self._is_own(name, data, attempts)
                 raise
             except (NotSupportedError, NotImplementedError) as error:
                 raise self._unconditional() from error
@@ -229,27 +317,22 @@ class Bucket:
     def replace(self, name: str, data: bytes) -> None:
         """Overwrites an object. Only an operator's command may do this; a node never does."""
         with self._doing(f"rewrite {name} in"):
-            self._put(name, data, overwrite=True)
+            self._attempts().run(lambda: self._put(name, data, overwrite=True))
 
     def delete(self, name: str) -> None:
         """Removes an object, if it exists. A node never does this."""
         with self._doing(f"delete {name} from"), _unless_absent():
-            obstore.delete(self._store, name)
+            self._attempts().run(lambda: obstore.delete(self._store, name))
 
     def get(self, name: str) -> memoryview | None:
         """An object's bytes; None if it does not exist."""
         with self._doing(f"read {name} from"), _unless_absent():
-            return memoryview(obstore.get(self._store, name).bytes())
+            return memoryview(self._attempts().run(lambda: obstore.get(self._store, name).bytes()))
         return None
 
     def exists(self, name: str) -> bool:
         with self._doing(f"look for {name} in"), _unless_absent():
-            try:
-                obstore.head(self._store, name)
-            except BaseError as error:
-                if "400 Bad Request" not in str(error):
-                    raise
-                obstore.get(self._store, name)  # only a body names the cause, such as expired keys
+            self._attempts().run(lambda: self._head(name))
             return True
         return False
 
@@ -269,7 +352,8 @@ class Bucket:
         """The objects below `folder` whose names sort after `after`. The listing has no order,
         and may be out of date. It leaves out hidden files, such as a Mac's `._NAME`."""
         with self._doing(f"list {folder}/ in"):
-            for page in obstore.list(self._store, folder or None, offset=after, chunk_size=1000):
+            pages = _Pages(self._store, folder, after)
+            while page := self._attempts().run(pages.next):
                 for one in page:
                     if one["path"] == folder:  # S3's console makes an empty object for a folder
                         continue
@@ -282,8 +366,25 @@ class Bucket:
     def folders(self, folder: str) -> list[str]:
         """The names of the folders directly in `folder`."""
         with self._doing(f"list {folder}/ in"):
-            found = obstore.list_with_delimiter(self._store, folder)["common_prefixes"]
-        return sorted(name.rstrip("/").rpartition("/")[2] for name in found)
+            found = self._attempts().run(lambda: obstore.list_with_delimiter(self._store, folder))
+        return sorted(name.rstrip("/").rpartition("/")[2] for name in found["common_prefixes"])
+
+    def _attempts(self) -> _Attempts:
+        return _Attempts(self._timeout_s / 4)
+
+    def _is_own(self, name: str, data: bytes, attempts: _Attempts) -> bool:
+        """Whether an earlier attempt of this write may have created the object that it found."""
+        was_sent_before = attempts.has_retried or self._is_link_slow  # see `_send`
+        stored = self.get(name) if was_sent_before else None
+        return stored is not None and bytes(stored) == data
+
+    def _head(self, name: str) -> None:
+        try:
+            obstore.head(self._store, name)
+        except BaseError as error:
+            if "400 Bad Request" not in str(error):
+                raise
+            obstore.get(self._store, name)  # only a body names the cause, such as expired keys
 
     def _put(self, name: str, data: bytes, *, overwrite: bool) -> None:
         if self._folder is None:
@@ -333,7 +434,7 @@ class Bucket:
             prefix = unquote(url.path).lstrip("/") or None
             make = functools.partial(S3Store, url.netloc, prefix=prefix)
         store: ObjectStore = make(
-            config=config | (_trimmed_credentials() if url.scheme == "s3" else {}),
+            config=config | _trimmed_credentials(url.scheme),
             client_options={
                 "allow_http": self.url.allows_http,
                 "read_timeout": timedelta(seconds=silence_s),
@@ -344,9 +445,9 @@ class Bucket:
                 "max_retries": 1000,
                 "retry_timeout": timedelta(seconds=self._timeout_s / 4),
                 "backoff": {
-                    "init_backoff": timedelta(seconds=0.1),
-                    "max_backoff": timedelta(seconds=2),
-                    "base": 3,
+                    "init_backoff": timedelta(seconds=_PAUSE_S_MIN),
+                    "max_backoff": timedelta(seconds=_PAUSE_S_MAX),
+                    "base": _PAUSE_FACTOR,
                 },
             },
         )
@@ -365,6 +466,33 @@ class Bucket:
             yield
         except (BaseError, OSError, ValueError) as error:
             raise store_error(f"cannot {action} {self.url.location}", error) from error
+
+
+class _Pages:
+    """Reads a listing page by page. After a failure, it continues behind the last page."""
+
+    def __init__(self, store: ObjectStore, folder: str, after: str | None) -> None:
+        self._list = functools.partial(obstore.list, store, folder or None, chunk_size=1000)
+        self._stream: Iterator[Sequence[ObjectMeta]] | None = None
+        self._last = after
+        self._is_sorted = True
+
+    def next(self) -> Sequence[ObjectMeta]:
+        """Returns the next page, which is empty at the end."""
+        self._stream = self._stream or iter(self._list(offset=self._last))
+        try:
+            page = next(self._stream, ())
+        except BaseError as error:
+            self._stream = None
+            if self._is_sorted:
+                raise
+            # Folders and S3's directory buckets have no order, so a retry would skip objects.
+            raise OSError(_words(error)) from error
+
+        names = [self._last or "", *(one["path"] for one in page)]
+        self._is_sorted = self._is_sorted and names == sorted(names)
+        self._last = names[-1] or None
+        return page
 
 
 @contextlib.contextmanager
@@ -446,10 +574,14 @@ def _words(error: Exception) -> str:
     return f"{words}: {fault['lookup'] or fault['call']}"
 
 
-def _trimmed_credentials() -> dict[str, str]:
-    """Returns S3's credentials from the environment as options, without surrounding white space.
+def _trimmed_credentials(scheme: str) -> dict[str, str]:
+    """Returns the credentials in the environment as options, without surrounding white space.
 
     A Kubernetes Secret keeps the final newline of its file, and obstore would sign with it.
     """
-    names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
-    return {name.lower(): value.strip() for name in names if (value := os.environ.get(name))}
+    return {
+        option: value.strip()
+        for option, names in _CREDENTIAL_VARIABLES.get(scheme, {}).items()
+        for name in names
+        if (value := os.environ.get(name))
+    }

@@ -12,6 +12,8 @@ import hmac
 import json
 import os
 import re
+import socket
+import struct
 import subprocess
 import threading
 from datetime import UTC, datetime
@@ -29,6 +31,8 @@ from support.waiting import eventually
 
 WEED = Path(__file__).resolve().parents[3] / "build" / "seaweedfs" / "bin" / "weed"
 _PAGE, _CHUNK_BYTES = 1000, 32 * 1024
+# Transient faults. The first three come instead of the request's effect, and the others after it.
+FAULTS = ("reset", "400", "409", "late reset", "late close", "late 500", "cut body")
 _ALLOWED = {
     "operator": ["s3:*"],
     "node": ["s3:GetObject", "s3:ListBucket", "s3:PutObject"],
@@ -120,6 +124,7 @@ class FakeS3(MockServer):
         self.url = f"s3://backup?endpoint=http://{host}:{self.server_port}"
         self.refusal = lambda method, name: None  # or a status and an error code
         self.on_request = lambda method, path: None  # may wait, without holding others up
+        self.fault = lambda method, name: None  # or one of FAULTS
         self.ignores_conditions = False
         self.old_listing = None  # an earlier result of `objects`
         self.has_object_lock = False  # with a default retention
@@ -187,7 +192,15 @@ class _Handler(BaseHTTPRequestHandler):
             store.carry(len(chunk))
             body += chunk
         store.on_request(self.command, self.path)
+        fault = store.fault(self.command, self.path)
+        if fault == "reset":
+            self._reset()
+            return
         try:
+            if fault == "400":
+                raise _Refusal(400, "RequestTimeout")
+            if fault == "409":
+                raise _Refusal(409, "ConditionalRequestConflict")
             with store.lock:
                 status, answer = 200, self._answer(store, body)
         except _Refusal as refusal:
@@ -195,10 +208,27 @@ class _Handler(BaseHTTPRequestHandler):
             quoted = f"<CanonicalRequest>{self.headers}</CanonicalRequest>"  # as Amazon does
             text = f"<Error><Code>{code}</Code><Message>{message}</Message>{quoted}</Error>"
             answer = text.encode()
-        self.send_response(status)
+        if fault == "late reset":
+            self._reset()
+        elif fault != "late close":
+            self._send(500 if fault == "late 500" else status, answer, is_cut=fault == "cut body")
+
+    def _reset(self):
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        os.close(self.connection.detach())
+
+    def _send(self, status, answer, *, is_cut):
+        store, size_bytes = self.server, len(answer)
+        rest = re.match(r"bytes=(\d+)-", self.headers.get("Range", "")) if status == 200 else None
+        self.send_response(206 if rest else status)
+        if rest:  # a client resumes a download
+            self.send_header("Content-Range", f"bytes {rest[1]}-{size_bytes - 1}/{size_bytes}")
+            answer = answer[int(rest[1]) :]
         self.send_header("Content-Length", str(len(answer)))
         self.send_header("ETag", '"1"')
         self.end_headers()
+        if is_cut:
+            answer = answer[: len(answer) // 2]
         for start in range(0, 0 if self.command == "HEAD" else len(answer), _CHUNK_BYTES):
             store.carry(len(chunk := answer[start : start + _CHUNK_BYTES]))
             self.wfile.write(chunk)
