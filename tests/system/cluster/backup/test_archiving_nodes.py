@@ -132,7 +132,7 @@ def a_long_outage_leaves_a_gap(story, client):
             reader.backup.now()
     archived = client.cluster.status().backup.groups[1].archived_index
     eventually(lambda: min(story.first_indexes()) > archived + 1)
-    assert "backup_gap" in [one.kind for one in client.backup.status().problems]
+    eventually(lambda: "backup_gap" in [one.kind for one in client.backup.status().problems])
     story.mount("store")
     client.backup.now(timeout_s=PATIENCE_S)
     story.check_restores()
