@@ -131,9 +131,9 @@ def test_the_backup_continues(site):
 
 
 @since(7)
-def test_a_former_path_names_the_new_one(site):
-    refused = git("ls-remote", site.url("n3", stored.FORMER), check=False)
-    assert stored.RENAMED in refused.stderr
+def test_a_former_path_serves_the_renamed_repository(site):
+    former, present = (site.url("n3", path) for path in (stored.FORMER, stored.RENAMED))
+    assert git("ls-remote", former).stdout == git("ls-remote", present).stdout
 
 
 @since(8)

@@ -26,6 +26,8 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
             f" in group {command.group}"
         )
     holder = _holder(context, command.path)
+    if holder is None and (refusal := _check_former(context, command, command.path)):
+        return refusal
     if command.tombstone and (holder is None or holder[0] == command.repository_id):
         if _newest(context, command.repository_id) > command.tombstone:
             return _overtaken(command.repository_id)
@@ -76,6 +78,8 @@ def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
                 log_pb2.REJECTION_REASON_PATH_EXISTS, f"path {command.new_path!a} is taken already"
             )
         )
+    if refusal := _check_former(context, command, command.new_path):
+        return refusal
     context.connection.execute(
         "UPDATE paths SET path = ? WHERE path = ?", (command.new_path, command.path)
     )
@@ -103,6 +107,22 @@ def register_node(context: Context, command: log_pb2.RegisterNode) -> Applied:
         ),
     )
     return Applied(log_pb2.Result(node=log_pb2.NodeResult(name=command.name)))
+
+
+def _check_former(
+    context: Context, command: log_pb2.ReservePath | log_pb2.RenamePath, path: str
+) -> Applied | None:
+    """Refuses a free path that a repository has left since the caller's rights were checked."""
+    if not (command.HasField("moved_id") and has_format(context.connection, PATH_FORMAT)):
+        return None
+
+    check_rows(context.connection, "old_paths", path)
+    query = "SELECT 1 FROM old_paths WHERE path = ? AND repository_id != ?"
+    if not context.connection.execute(query, (path, command.moved_id)).fetchall():
+        return None
+    return Applied(
+        rejection(log_pb2.REJECTION_REASON_REVERIFY, f"a repository has just left {path!a}")
+    )
 
 
 def _record_rename(context: Context, command: log_pb2.RenamePath) -> None:

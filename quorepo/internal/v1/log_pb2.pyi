@@ -1348,6 +1348,7 @@ class ReservePath(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     TOMBSTONE_FIELD_NUMBER: _builtins.int
+    MOVED_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """normalized, without .git"""
     repository_id: _builtins.str
@@ -1355,6 +1356,8 @@ class ReservePath(_message.Message):
     group: _builtins.int
     tombstone: _builtins.int
     """Revision counter of the tombstone that is about to be taken back; its repository has no other path then."""
+    moved_id: _builtins.str
+    """Level 17: the repository whose former path the caller may take; empty: none. For another one's: REVERIFY."""
     def __init__(
         self,
         *,
@@ -1362,12 +1365,15 @@ class ReservePath(_message.Message):
         repository_id: _builtins.str = ...,
         group: _builtins.int = ...,
         tombstone: _builtins.int = ...,
+        moved_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "moved_id", b"moved_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "group", b"group", "moved_id", b"moved_id", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__moved_id: _TypeAlias = _typing.Literal["moved_id"]  # noqa: Y015
+    _WhichOneofArgType__moved_id: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__moved_id) -> _WhichOneofReturnType__moved_id | None: ...
 
 Global___ReservePath: _TypeAlias = ReservePath  # noqa: Y015
 
@@ -1409,6 +1415,7 @@ class RenamePath(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     TOMBSTONE_FIELD_NUMBER: _builtins.int
     AFTER_INDEX_FIELD_NUMBER: _builtins.int
+    MOVED_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     new_path: _builtins.str
     repository_id: _builtins.str
@@ -1421,6 +1428,8 @@ class RenamePath(_message.Message):
     """The storage group's last entry as the proposer saw it. Watchers get the rename after that entry. Apply reads
     this only once the directory has reached level 7, so the command needs no level.
     """
+    moved_id: _builtins.str
+    """level 17: as in ReservePath, for `new_path`"""
     def __init__(
         self,
         *,
@@ -1429,12 +1438,15 @@ class RenamePath(_message.Message):
         repository_id: _builtins.str = ...,
         tombstone: _builtins.int = ...,
         after_index: _builtins.int = ...,
+        moved_id: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "moved_id", b"moved_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "after_index", b"after_index", "moved_id", b"moved_id", "new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__moved_id: _TypeAlias = _typing.Literal["moved_id"]  # noqa: Y015
+    _WhichOneofArgType__moved_id: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__moved_id) -> _WhichOneofReturnType__moved_id | None: ...
 
 Global___RenamePath: _TypeAlias = RenamePath  # noqa: Y015
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import contextvars
 import copy
 import dataclasses
@@ -18,7 +19,9 @@ from typing import Any
 
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from quorepo.rpc.edge.access.grants import is_public
+from quorepo.rpc.edge.access.former_paths import served_at
+from quorepo.rpc.edge.access.grants import is_public, may
+from quorepo.rpc.edge.access.mirror_records import is_below_seal
 from quorepo.rpc.edge.access.signed_tokens import AccessClaims
 from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
@@ -108,16 +111,47 @@ class Guests:
         Raises: Unauthenticated if all say no, Unavailable if a callback could not tell.
         """
         assert path or credential.key
+        callbacks = self._covering(path)
+        if path and (moved := served_at(self.directory, path)):
+            # A caller that may not read the repository gets the answer of a free path.
+            with contextlib.suppress(Unauthenticated):
+                identity = await self._ask_at_new_path(callbacks, credential, moved.path)
+                if may(self.directory, identity, "read", moved):
+                    return identity
+        return await self._ask(callbacks, credential, path)
+
+    def _covering(self, path: str) -> list[Callback]:
+        """Returns the login callbacks above a path; all of them for an empty path."""
         scopes = Resource(path).scopes
+        return [each for each in authenticating(self.directory) if not path or each.scope in scopes]
+
+    async def _ask_at_new_path(
+        self, at_former_path: list[Callback], credential: Credential, path: str
+    ) -> Identity:
+        """Identifies a caller that named a former path, by the repository's present `path`.
+
+        A token that is meant for one callback must not reach another through a rename. So other
+        callbacks are asked only if the former path has none, as after the move of its folder.
+        """
+        callbacks = self._covering(path)
+        if credential.key is None and is_below_seal(self.directory, path):
+            callbacks = []  # as at that path itself
+        elif at_former_path:
+            callbacks = [each for each in callbacks if each in at_former_path]
+        try:
+            return await self._ask(callbacks, credential, path)
+        except Unavailable as error:  # its message may name the new folder
+            raise Unavailable("a login callback did not answer", next_step="try again") from error
+
+    async def _ask(self, callbacks: list[Callback], credential: Credential, path: str) -> Identity:
         errors: list[QuorepoError] = []
-        for callback in authenticating(self.directory):
-            if not path or callback.scope in scopes:
-                try:
-                    return await self._guest(callback, credential, path).renewed()
-                except Unauthenticated as error:
-                    errors.append(error)
-                except Unavailable as error:
-                    errors.insert(0, error)
+        for callback in callbacks:
+            try:
+                return await self._guest(callback, credential, path).renewed()
+            except Unauthenticated as error:
+                errors.append(error)
+            except Unavailable as error:
+                errors.insert(0, error)
         raise errors[0] if errors else NobodyToAsk(_unknown(credential).message)
 
     def _guest(self, callback: Callback, credential: Credential, path: str) -> _Guest:
@@ -165,7 +199,8 @@ class _Guest:
             try:
                 return await self._guests.identify(self.credential, path)
             except Unauthenticated:  # the yes to an SSH login still opens what is public
-                if not is_public(self._guests.directory, self._guests.directory.resource(path)):
+                directory = self._guests.directory
+                if not is_public(directory, served_at(directory, path) or directory.resource(path)):
                     raise
         self._ask_if_due()
         if self._asking is not None:

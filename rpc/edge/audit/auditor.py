@@ -100,8 +100,10 @@ class AuditedRequest(RequestContext):
         """Counts the read, once. A request that may last for days calls this at its start."""
         if self.is_read and self._is_read_due:
             self._is_read_due = False
+            former = self.former_path  # shows admins who has not updated a remote
+            detail = former and f"at the former path {former} {self._as_of()}".strip()
             for path, repository_id in (self.used or _NO_REPOSITORY).items():
-                self._read(path, repository_id)
+                self._read(path, repository_id, detail, other_path=former)
 
     def _report_timing(self, change: Change | None, error: object = None) -> None:
         """Reports the finished request for traces and the log of slow requests.

@@ -59,6 +59,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
     QuorepoError,
+    RepositoryNotFound,
     Unauthenticated,
     Unavailable,
     WorkerBug,
@@ -106,6 +107,7 @@ from quorepo.storage.git.protocol.upload_pack import (
 from quorepo.storage.git.tables.commit_reader import existing
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import path_of
+from quorepo.storage.names import AT
 from quorepo.storage.packs.pack_set import healed_ns
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.processes.logs import fields
@@ -195,7 +197,23 @@ class Fetches:
         return Advertisement(body, view)
 
     def _opener(self, may_be_old: bool) -> Opener:
-        return self.stale_reads.open if may_be_old else self.reads.open_alone
+        return partial(
+            self._open_following, self.stale_reads.open if may_be_old else self.reads.open_alone
+        )
+
+    async def _open_following(self, open_current: Opener, address: str) -> RepositoryView:
+        """Opens a repository, even if it was renamed after the request was authorized.
+
+        An SSH session may outlast a rename, and this node may learn of one only by this read.
+        """
+        try:
+            return await open_current(address)
+        except RepositoryNotFound:
+            present = await self.guard.follow(address)
+            # A cache's stored refs are not the forge's, and this request did not begin as its read.
+            if present is None or self.reads.sources.is_partial(path_of(present)):
+                raise
+        return await open_current(present)
 
     async def _unconfirmed(self, path: str, version: int) -> RepositoryView | None:
         """Returns this node's view for the capabilities, if the client's next command can get the
@@ -258,7 +276,7 @@ class Fetches:
             version: of the protocol: 0, 1 or 2.
             has_url: the client came over HTTP, where it finds bundles, too.
             may_be_old: it is served without a majority, too (`StaleReads`).
-            warning, notice: lines to show before the pack, on old refs and on the credential.
+            warning, notice: lines to show before the pack, on old refs and on anything else.
             notify: as for `advertise`.
 
         Returns:
@@ -288,8 +306,10 @@ class Fetches:
 
             # A moment is opened inside the `try`, so that git shows a refusal. For example, a prune
             # may have removed its objects since the refs were listed.
-            if path != view.path:
-                view = await self.reads.open(path, consistency="local")
+            if AT in path:
+                view = await self._open_following(
+                    partial(self.reads.open, consistency="local"), path
+                )
                 has_url = False  # a bundle's URL names no moment
 
             # A cached reply, which other clients share, contains no warning.

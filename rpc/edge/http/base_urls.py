@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from urllib.parse import quote
 
 from aiohttp import web
 
@@ -33,3 +34,8 @@ def base_url(request: web.Request, public_url: str) -> str:
     if is_valid and not has_port and port not in _DEFAULT_PORTS:
         host += f":{port}"
     return f"{scheme}://{host}"
+
+
+def clone_url(request: web.Request, public_url: str, path: str) -> str:
+    """Returns the URL at which the sender of a request finds a normalized path."""
+    return f"{base_url(request, public_url)}/{quote(path)}.git"

@@ -12,6 +12,7 @@ import html
 
 from aiohttp import web
 
+from quorepo.rpc.edge.access.former_paths import served_at
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.http.base_urls import base_url
@@ -62,6 +63,9 @@ class GoImports:
                 path = normalize_path("/".join(parts[:count]))
             except InvalidArgument:
                 continue
+            moved = served_at(self._directory, path)
+            if moved and self._guard.may(identity, "read", moved):
+                return path  # the module keeps its name, and git is served there
             if not self._guard.may(identity, "read", self._directory.resource(path)):
                 continue
             view = await self._reads.find(path, consistency="local")  # a rename may come in between

@@ -11,14 +11,17 @@ import dataclasses
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 import msgspec
 from aiohttp import web
 
+from quorepo.rpc.edge.access.former_paths import advise_new_url
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.http.base_urls import clone_url
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.smart_http import LFS_TYPE, PATH, REALM
 from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, TransferTokens
@@ -28,7 +31,13 @@ from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated, Unavailable
+from quorepo.storage.errors import (
+    InvalidArgument,
+    QuorepoError,
+    RepositoryNotFound,
+    Unauthenticated,
+    Unavailable,
+)
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address, path_of
 from quorepo.storage.names import normalize_path
@@ -56,6 +65,7 @@ class LfsEndpoint:
     tokens: TransferTokens
     metrics: EdgeMetrics
     limits: StorageLimits
+    public_url: str
 
     def route(
         self, method: str, below: str, handler: _Handler, early_status: int | None = 200
@@ -92,7 +102,8 @@ class LfsEndpoint:
     ) -> AsyncIterator[tuple[str, Identity]]:
         """Authenticates and authorizes the caller, and yields path and caller inside a context.
 
-        An upload needs the right to write, a download the right to read.
+        An upload needs the right to write, a download the right to read. A download at a former
+        path gets the present one.
         `action` names the request in the audit and the record.
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
@@ -109,12 +120,19 @@ class LfsEndpoint:
                     change.identity = identity
                 with self.auditor.request_context(identity, action, "http", client, change) as ctx:
                     ctx.phases.arrived(arrived, request.headers.get("traceparent"))
-                    path = (normalize_path if operation == "upload" else normalize_address)(asked)
-                    await self.guard.authorize("write" if operation == "upload" else "read", path)
+                    if operation == "download":
+                        path = await self.guard.authorize_fetch(normalize_address(asked))
+                    else:
+                        path = normalize_path(asked)
+                        await self.guard.authorize("write", path)
                     yield path, identity
             except Unauthenticated as error:
                 if header:  # git-lfs begins by asking without a credential
                     self.refused_logins.report_error("http", client, asked, error)
+                raise
+            except RepositoryNotFound as error:
+                if not header.startswith(SCHEME):  # a transfer token's remote may use SSH
+                    advise_new_url(error, partial(clone_url, request, self.public_url))
                 raise
 
     async def _caller(self, header: str, asked: str, operation: Operation, client: str) -> Identity:

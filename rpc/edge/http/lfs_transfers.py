@@ -41,6 +41,7 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
+from quorepo.storage.moments import normalize_address
 
 _FILES_MAX = 10_000  # of one batch; git-lfs sends 100
 _RETRIES_MAX = 8  # the default of git-lfs's lfs.transfer.maxretries
@@ -128,6 +129,9 @@ class LfsTransfers:
             if view is not None and True in verdicts and not identity.by_forge:
                 resource = Resource(path, view.repository_id)
                 ticket = await self._ticket(request, identity, resource, operation)
+            # A credential that git-lfs has already may be bound to the URL that it asked for.
+            if ticket is None or request.headers.get("Authorization", "").startswith(SCHEME):
+                path = normalize_address(request.match_info["path"])
             header = (ticket.header if ticket else request.headers).get("Authorization", "")
             by_file = dict(zip(files, verdicts, strict=True))
             offered = [file.oid for file in files if by_file[file] is True and not is_upload]

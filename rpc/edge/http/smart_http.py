@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 
 from aiohttp import HttpVersion11, web
 
+from quorepo.rpc.edge.access.former_paths import advise_new_url, rename_notice
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
@@ -28,6 +29,7 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.fetch.bundles import BundleFile, Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.http.base_urls import clone_url
 from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
 from quorepo.rpc.edge.http.go_import import GoImports, asks_for_go_import
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
@@ -54,7 +56,7 @@ from quorepo.rpc.edge.request.reply import (
     write_answer,
 )
 from quorepo.rpc.edge.request.request_context import count_sent, current_request
-from quorepo.rpc.edge.request.rights import Action, Identity
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import (
@@ -70,7 +72,7 @@ from quorepo.storage.moments import normalize_address
 from quorepo.storage.names import normalize_path
 from quorepo.storage.processes.heartbeat import is_supervisor_hung
 
-_ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
+_SERVICES = (UPLOAD_PACK, RECEIVE_PACK)
 
 PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() checks it
 # A larger answer is written first and ended afterwards: only `write` waits for a slow client.
@@ -113,6 +115,7 @@ class SmartHttp:
         stale_reads: StaleReads,
         metrics: EdgeMetrics,
         limits: StorageLimits,
+        public_url: str,
     ) -> None:
         self._auditor = auditor
         self._bundles = bundles
@@ -127,6 +130,7 @@ class SmartHttp:
         self._stale_reads = stale_reads
         self._metrics = metrics
         self._limits = limits
+        self._public_url = public_url
         # By the task that serves a connection.
         self._conversations: WeakKeyDictionary[object, Conversation] = WeakKeyDictionary()
 
@@ -185,7 +189,7 @@ class SmartHttp:
         service = request.query.get("service")
         if service is None:
             return _text(403, "the dumb HTTP protocol is not supported; use git 1.6.6 or newer")
-        if service not in _ACTIONS:
+        if service not in _SERVICES:
             return _text(403, f"service {service[:64]!r} is not supported")
         reply = HttpReply(request, service, self._metrics.bytes_sent.labels(service).inc)
         with _record(request, service, is_read=True):
@@ -272,6 +276,11 @@ class SmartHttp:
     async def _fetch(
         self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
+        notice = f"{identity.warning}\n" if identity.warning else ""
+        if (ctx := current_request()) and ctx.former_path:
+            url_of = partial(clone_url, reply.request, self._public_url)
+            notice += rename_notice(ctx.former_path, path, url_of)
+
         await self._fetches.upload_pack(
             path,
             _version(reply.request),
@@ -280,7 +289,7 @@ class SmartHttp:
             has_url=True,
             may_be_old=True,
             warning=self._stale_reads.warning(),
-            notice=f"{identity.warning}\n" if identity.warning else "",
+            notice=notice,
         )
 
     async def _push(
@@ -332,6 +341,7 @@ class SmartHttp:
     ) -> AsyncIterator[tuple[str, Identity]]:
         """Authenticates and authorizes the caller, and yields path and caller inside a context.
 
+        A fetch at a former path gets the present one.
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
         asked = request.match_info["path"]
@@ -348,8 +358,11 @@ class SmartHttp:
                 ctx.phases.arrived(arrived, request.headers.get("traceparent"))
                 if _may_share_read_index(request, service):
                     ctx.conversation = self._conversations.setdefault(request.task, Conversation())
-                path = (normalize_address if service == UPLOAD_PACK else normalize_path)(asked)
-                await self._guard.authorize(_ACTIONS[service], path)
+                if service == UPLOAD_PACK:
+                    path = await self._guard.authorize_fetch(normalize_address(asked))
+                else:
+                    path = normalize_path(asked)
+                    await self._guard.authorize("write", path)
                 if identity.warning:
                     ctx.messages += (identity.warning,)
                 ctx.keep_alive = reply.keep_alive if reply else None
@@ -358,6 +371,7 @@ class SmartHttp:
                 finally:  # work that the request has started may outlive it
                     ctx.keep_alive = None
         except QuorepoError as error:
+            advise_new_url(error, partial(clone_url, request, self._public_url))
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
                 self._refused_logins.report_error("http", client, asked, error, bool(header))
@@ -388,7 +402,7 @@ class SmartHttp:
         """Answers `Expect: 100-continue` only if the request's body is wanted."""
         try:
             service = request.path.rpartition("/")[2]
-            if service in _ACTIONS:
+            if service in _SERVICES:
                 with _record(request, service, is_read=True):  # it is not done yet
                     async with self._admitted(request, service):
                         self._refuse_large(request, service)

@@ -20,6 +20,7 @@ from cryptography.fernet import InvalidToken
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.former_paths import served_at
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, credential_of
 from quorepo.rpc.edge.access.logins import Logins
@@ -167,5 +168,6 @@ class TransferTokens:
         return None
 
     def _names(self, claims: _Claims, path: str) -> bool:
-        now = self._directory.resource(path).repository_id
+        """Whether a token is for this path, and for the repository that is served there."""
+        now = (served_at(self._directory, path) or self._directory.resource(path)).repository_id
         return claims.path == path and claims.repository_id in ("", now)

@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.machine.lookups.locks import LockRow
 from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.access.former_paths import advise_new_url
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.lfs.content import LfsFile, checked_oid
@@ -24,12 +26,18 @@ from quorepo.rpc.edge.lfs.links import lfs_url
 from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
 from quorepo.rpc.edge.lfs.tokens import Operation, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.ssh.lfs_messages import Request, Requests, answer, data, text
 from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
-from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
+from quorepo.storage.errors import (
+    InvalidArgument,
+    QuorepoError,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
 from quorepo.storage.git.protocol.pktline import DELIM, FLUSH
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import normalize_address, path_of
@@ -53,6 +61,7 @@ class LfsCommands:
 
     auditor: Auditor
     files: LfsFiles
+    guard: Guard
     locks: LfsLocks
     logins: Logins
     tokens: TransferTokens
@@ -111,12 +120,11 @@ class LfsCommand:
         return "ok"
 
     @contextlib.asynccontextmanager
-    async def request_context(
-        self, action: str, *, is_change: bool = False
-    ) -> AsyncIterator[Change | None]:
-        """Revalidates the caller, and audits the block as one request.
+    async def request_context(self, action: str, *, is_change: bool = False) -> AsyncIterator[str]:
+        """Revalidates the caller, audits the block as one request, and yields the path to serve.
 
-        `LfsFiles` and `LfsLocks` check the caller's rights.
+        A download at a former path gets the present one. `LfsFiles` and `LfsLocks` check the
+        caller's other rights.
         """
         if self.identity.revalidator is not None:  # a guest's rights depend on the repository
             self.identity = await self.identity.revalidator.renewed(path_of(self.path))
@@ -127,25 +135,32 @@ class LfsCommand:
             change.identity, change.path = self.identity, self.path
         ctx = self.parts.auditor.request_context(self.identity, action, "ssh", self.peer, change)
         ctx.began_at = self.began_at
-        with change or contextlib.nullcontext(), ctx:
-            yield change
+        try:
+            with change or contextlib.nullcontext(), ctx:
+                if self.operation == "download":
+                    yield await self.parts.guard.authorize_fetch(self.path)
+                else:
+                    yield self.path
+        except RepositoryNotFound as error:
+            advise_new_url(error, self.parts.advertise.ssh_url)
+            raise
 
     @contextlib.asynccontextmanager
-    async def audited_read(self, action: str) -> AsyncIterator[None]:
+    async def audited_read(self, action: str) -> AsyncIterator[str]:
         """Audits the block as a read. In an upload session, only a refusal is recorded."""
-        async with self.request_context(action, is_change=self.operation == "upload") as change:
-            if change is not None:
+        async with self.request_context(action, is_change=self.operation == "upload") as path:
+            if (change := current_change()) is not None:
                 change.is_read = True
-            yield
+            yield path
 
     async def _link(self) -> bytes:
         files = self.parts.files
-        async with self.audited_read("lfs_authenticate"):
+        async with self.audited_read("lfs_authenticate") as path:
             open_it = files.writable if self.operation == "upload" else files.readable
-            view = await open_it(self.path)
-            resource = Resource(self.path, "" if view is None else view.repository_id)
+            view = await open_it(path)
+            resource = Resource(path, "" if view is None else view.repository_id)
             ticket = await self.parts.tokens.header_for(self.identity, resource, self.operation)
-        href = lfs_url(self.parts.advertise.base_url, self.path)
+        href = lfs_url(self.parts.advertise.base_url, path)
         response = {"href": href, "header": ticket.header, "expires_in": _LOGIN_REUSE_S}
         return json.dumps(response).encode() + b"\n"
 
@@ -208,13 +223,13 @@ class _Transfer:
         if (algorithm := request.arguments.get("hash-algo", "sha256")) != "sha256":
             raise InvalidArgument(f"hash-algo {algorithm[:32]!a} is not supported; use 'sha256'")
         files = [_file(*line.split(" ")[:2]) for line in await self._requests.lines()]
-        async with self._command.audited_read("lfs_batch"):
+        async with self._command.audited_read("lfs_batch") as path:
             if self._command.operation == "download":
                 # git-lfs would pass over a `noop` in silence, so `get-object` names missing files.
-                await self._files.to_download(self._path, files)
+                await self._files.to_download(path, files)
                 actions = ["download"] * len(files)
             else:
-                _view, verdicts = await self._files.to_upload(self._path, files)
+                _view, verdicts = await self._files.to_upload(path, files)
                 for verdict in verdicts:  # this protocol has no error for a single file
                     if isinstance(verdict, QuorepoError):
                         raise verdict
@@ -225,8 +240,8 @@ class _Transfer:
     async def _get(self, request: Request) -> bytes:
         oid = checked_oid(request.subject)
         async with (
-            self._command.request_context("lfs_download"),
-            self._files.open(self._path, oid) as file,
+            self._command.request_context("lfs_download") as path,
+            self._files.open(path, oid) as file,
         ):
             self._is_sending = True
             await self._reply.write(text(["status 200", f"size={file.size}"]) + DELIM)
@@ -269,9 +284,9 @@ class _Transfer:
 
     async def _list_locks(self, request: Request) -> bytes:
         asked = request.arguments
-        async with self._command.audited_read("lfs_locks"):
+        async with self._command.audited_read("lfs_locks") as repository:
             locks, cursor = await self._locks.page(
-                self._path,
+                repository,
                 path=asked.get("path", ""),
                 lock_id=asked.get("id", ""),
                 cursor=asked.get("cursor", ""),

@@ -10,7 +10,9 @@ import dataclasses
 from collections.abc import Callable
 
 from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
+from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.access.former_paths import advise_new_url, rename_notice
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.auditor import AuditedRequest
 from quorepo.rpc.edge.fetch.fetch import Fetches
@@ -32,7 +34,7 @@ from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.protocol.advertise import PushClient
 from quorepo.storage.git.protocol.pktline import FLUSH, error_packet
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.moments import normalize_address
+from quorepo.storage.moments import normalize_address, path_of
 from quorepo.storage.names import normalize_path
 
 
@@ -47,6 +49,7 @@ class GitCommands:
     reads: Reads
     stale_reads: StaleReads
     metrics: EdgeMetrics
+    advertise: AdvertiseSection
     api: ApiSection
     limits: StorageLimits
 
@@ -106,9 +109,9 @@ class GitCommand:
             with metrics.in_flight.labels(self.service).track_inprogress():
                 path = normalize_address(self.path)
                 if self.service == UPLOAD_PACK:
-                    await self._fetch(path, client, reply)
+                    await self._fetch(await self._authorize_fetch(path), client, reply)
                 elif self.service == ARCHIVE:
-                    await self._commands.guard.authorize("read", path)
+                    path = await self._authorize_fetch(path)
                     await self._commands.reads.sources.refresh(path, "refs", self._remark)
                     await send_archive(
                         self._commands.reads,
@@ -122,6 +125,7 @@ class GitCommand:
                     await self._push(normalize_path(self.path), client, reply)
         except QuorepoError as error:
             self._commands.guard.add_new_path(self._identity, error)
+            advise_new_url(error, self._commands.advertise.ssh_url)
             note_failure(error)
             if (change := current_change()) is not None:
                 change.failed(error)
@@ -129,6 +133,13 @@ class GitCommand:
             await reply.write(error_packet(str(error.for_user(self._identity.user))))
             return error.reason
         return "ok"
+
+    async def _authorize_fetch(self, asked: str) -> str:
+        """Authorizes a read, and returns the address to serve. Tells the client of a rename."""
+        present = await self._commands.guard.authorize_fetch(asked)
+        if present != asked:
+            self._remark(rename_notice(path_of(asked), present, self._commands.advertise.ssh_url))
+        return present
 
     def _remark(self, text: str) -> None:
         self._notify(f"remote: {text}")
@@ -141,7 +152,6 @@ class GitCommand:
 
     async def _fetch(self, path: str, client: Client, reply: SshReply) -> None:
         version = self._version
-        await self._commands.guard.authorize("read", path)
         advertised = await self._commands.fetches.advertise(
             path, version, may_be_old=True, notify=self._remark
         )

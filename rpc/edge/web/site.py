@@ -18,6 +18,7 @@ from aiohttp import web
 
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.cookies import Cookies
+from quorepo.rpc.edge.access.former_paths import RENAMED_TO
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins, no_credential
@@ -261,9 +262,9 @@ class Site:
                     page.way_back = page.urls.repository(path)
                     return await route.handler(opened)
         except RepositoryNotFound as error:
-            if error.path != path or "renamed_to" not in error.metadata:
+            if error.path != path or RENAMED_TO not in error.metadata:
                 raise
-            url = page.urls.repository(error.metadata["renamed_to"], route.name, rest)
+            url = page.urls.repository(error.metadata[RENAMED_TO], route.name, rest)
             return page.redirect(url + page.query_text)
 
     async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:

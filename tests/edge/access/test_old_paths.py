@@ -1,96 +1,355 @@
-"""The old path of a renamed repository leads its readers to the new path, and nobody else."""
+"""git reads a renamed repository at its former paths, by the rights on its present one. Nobody
+else learns that path, and only admins can put another repository there."""
+
+import hashlib
+import json
+import subprocess
+from urllib.parse import quote
 
 import pytest
-from support.access import add_user, create, delete, grant, listed, rename
+from support import access
+from support.access import add_user, create, delete, grant, listed, mint, outcome, rename
+from support.access_model import unbundle
+from support.callbacks import NO, SECRET, serving_hook
 from support.edge import TOKEN
-from support.git import git
+from support.git import WorkTree, git
 from support.grpc_api import serving_api
-from support.ssh import needs_openssh, running_ssh, with_key
+from support.issuers import Platform
+from support.lfs_http import Lfs, message, named
+from support.ssh import make_key, needs_openssh, ssh_command, with_key
+from support.waiting import eventually
 
+from quorepo.rpc.edge.access import guard
+from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.v1 import ref_pb2, repository_pb2
+
+FILE = b"the content"
+WRITER = "a-token-of-the-users-file"
 
 
 @pytest.fixture(scope="module")
-def api(tmp_path_factory):
-    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+def key(tmp_path_factory):
+    return tmp_path_factory.mktemp("node") / "key"
+
+
+@pytest.fixture(scope="module")
+def api(key):
+    folder = key.parent
+    make_key(folder / "host")
+    digest = hashlib.sha256(WRITER.encode()).hexdigest()
+    user = f'writer = {{ role = "write", sha256 = "{digest}", ssh_keys = ["{make_key(key)}"] }}'
+    (folder / "tokens.toml").touch(mode=0o600)
+    (folder / "tokens.toml").write_text(f'token = "{TOKEN}"\n{user}')
+    with serving_api(
+        folder / "data",
+        ssh={"host_key_file": folder / "host"},
+        callbacks={"allow_http": True, "allow_private": True},
+    ) as api:
+        api.under_test.edge.users_file.users = load_users(folder / "tokens.toml")
         yield api
 
 
 @pytest.fixture
-def moved(api, team):
-    """(old path, present path), two renames apart."""
-    create(api, f"{team}/a/old")
-    rename(api, f"{team}/a/old", f"{team}/between")
+def old(team):
+    return f"{team}/a/old"
+
+
+@pytest.fixture
+def new(api, work, team, old):
+    """The present path of the repository that was at `old`, two renames ago."""
+    work.commit("first")
+    work.git("push", api.under_test.url(old), "main")
+    Lfs(api.under_test.address, old).upload(FILE)
+    rename(api, old, f"{team}/between")
     rename(api, f"{team}/between", f"{team}/b/new")
-    return f"{team}/a/old", f"{team}/b/new"
+    return f"{team}/b/new"
 
 
-def answers(api, work, path, token):
-    """Of a push, a fetch, a read and a write of the API."""
-    url, head = api.under_test.url(path, token), work.commit("one more")
-    results = [work.git(command, url, "main", check=False) for command in ("push", "fetch")]
-    assert all(result.returncode for result in results)
+def paste(work, output):
+    """Runs the command with which a line of git's output ends."""
+    [line] = [line for line in output.splitlines() if "git remote set-url" in line]
+    command = line[line.index("git remote") + len("git") :]
+    return work.git("-c", f"alias.pasted=!git{command}", "pasted", check=False)
+
+
+def refusals(api, work, path, token):
+    """Returns the answers to a push, an LFS upload, a lock, and a read and a write of the API."""
+    head = work.commit("one more")
+    pushed = work.git("push", api.under_test.url(path, token), "main", check=False)
+    assert pushed.returncode
+
+    lfs = Lfs(api.under_test.address, path, token)
+    of_lfs = [message(lfs.batch("upload", b"more")), message(lfs.lock("a.bin"))]
+    assert [status for status, _ in of_lfs] == [404, 404]
+
     get = repository_pb2.GetRepositoryRequest(path=path)
     read = api.refused(api.repositories.GetRepository, get, token)
     assert read.code == "NOT_FOUND"
+
     update = {"name": b"refs/heads/x", "new_oid": head, "any_old": True}
     batch = ref_pb2.BatchUpdateRefsRequest(requests=[{"repository": path, "updates": [update]}])
     written = str(api.call(api.refs.BatchUpdateRefs, batch, token))
-    return [*(result.stderr for result in results), f"{read.text} {read.info}", written]
+    return [pushed.stderr, *(why for _, why in of_lfs), f"{read.text} {read.info}", written]
 
 
-def test_readers_are_told_the_new_path(api, work, team, moved):
-    old, new = moved
+def reads(api, path, token):
+    """Returns the status and text of the first request of a fetch, and of an LFS download."""
+    listing = access.git_request(api, token, f"/{path}.git/info/refs?service=git-upload-pack")
+    batch = Lfs(api.under_test.address, path, token).batch("download", FILE)
+    return [(each.status, each.body.replace(path.encode(), b"PATH")) for each in (listing, batch)]
+
+
+def can_read(api, path, token):
+    return [status for status, _ in reads(api, path, token)] == [200, 200]
+
+
+# ---- reading
+
+
+@pytest.mark.parametrize("version", [0, 2])
+def test_a_clone_gets_the_repository_and_a_notice(api, work, tmp_path, old, new, version):
+    url = api.under_test.url(old, add_user(api, "read", new).token)
+    cloned = git("-c", f"protocol.version={version}", "clone", url, str(tmp_path / "clone"))
+    assert f"was renamed to {new!r}" in cloned.stderr
+    assert git("ls-remote", url).stdout == git("ls-remote", api.under_test.url(new)).stdout
+
+    # The notice must not reach others through a cached reply.
+    again = ("clone", api.under_test.url(new), str(tmp_path / "other"))
+    assert "renamed" not in git("-c", f"protocol.version={version}", *again).stderr
+
+
+def test_only_the_rights_on_the_present_path_count(api, team, old, new):
+    platform = Platform(api, f"{team}/")
+
+    def signed(path):
+        return platform.token(repositories=[path], operations=["read"])
+
+    users = [add_user(api, "read", path).token for path in (new, f"{team}/b/")]
+    for token in (TOKEN, *users, mint(api, new), signed(new)):
+        assert can_read(api, f"{team}/between", token)
+        assert Lfs(api.under_test.address, old, token).download(FILE) == FILE
+
+    excluded = add_user(api, "read", f"{team}/")
+    grant(api, excluded.user, "none", new)
+    others = [add_user(api, "admin", f"{team}/a/").token, add_user(api).token, excluded.token]
+    for token in (*others, signed(f"{team}/a/"), ""):
+        assert reads(api, old, token) == reads(api, f"{team}/a/free", token)
+    assert not can_read(api, old, signed(old))
+
+
+def test_a_public_repository_is_served_without_a_credential(api, team, old, new):
+    grant(api, "@anyone", "read", f"{team}/a/")
+    assert [status for status, _ in reads(api, old, "")] == [401, 401]
+
+    grant(api, "@anyone", "read", f"{team}/b/")
+    assert can_read(api, old, "")
+    assert Lfs(api.under_test.address, old, "").download(FILE) == FILE
+    page = access.git_request(api, "", f"/{old}/package?go-get=1")
+    assert f"/{old}.git".encode() in page.body
+
+
+def test_the_past_needs_its_own_right_there_too(api, client, old, new):
+    revision = client.repositories.get(new).revision
+    at = f".git/at/{revision.incarnation}.{revision.counter}"
+    assert git("ls-remote", api.under_test.url(old) + at).stdout
+
+    reader = add_user(api, "read", new).token
+    assert "403" in git("ls-remote", api.under_test.url(old, reader) + at, check=False).stderr
+
+
+def test_an_lfs_link_outlasts_a_rename_but_not_a_new_repository(api, team, new):
+    lfs = Lfs(api.under_test.address, new)
+    download, upload = lfs.link("download", FILE), lfs.link("upload", b"more")
+    rename(api, new, f"{team}/last")
+    assert lfs.follow(download).body == FILE
+    assert lfs.follow(upload, b"more").status == 404
+    assert lfs.follow(lfs.link("download", FILE, headers=download["header"])).body == FILE
+
+    create(api, new)
+    assert lfs.follow(download).status == 403
+
+
+@pytest.mark.parametrize("is_admin", [True, False])
+def test_a_node_that_learns_of_the_rename_late_serves_it_too(api, monkeypatch, old, new, is_admin):
+    token = TOKEN if is_admin else add_user(api, "read", new).token
+    served_at, late = guard.served_at, [None]
+    monkeypatch.setattr(guard, "served_at", lambda *at: late.pop() if late else served_at(*at))
+    assert access.can_fetch(api, old, token)
+    assert not late
+
+
+def test_a_deletion_ends_the_former_paths(api, work, old, new):
+    delete(api, new)
+    assert not can_read(api, old, TOKEN)
+    create(api, new)
+    assert not can_read(api, old, TOKEN)
+    work.git("push", api.under_test.url(old, WRITER), "main")
+
+
+def test_the_audit_shows_who_still_uses_a_former_path(api, client, old, new):
+    reader, outsider = add_user(api, "read", new), add_user(api)
+    assert access.can_fetch(api, old, reader.token)
+    assert not access.can_fetch(api, old, outsider.token)
+
+    def records():
+        pages = client.audit.pages(new, kinds=["read", "refusal"])
+        return {(each.user, each.detail) for page in pages for each in page.records}
+
+    wanted = {(reader.user, f"at the former path {old}"), (outsider.user, "lacks the right 'read'")}
+    eventually(lambda: wanted <= records())
+
+
+def test_a_guest_is_checked_for_the_present_path(api, client, team, old, new):
+    with serving_hook() as there, serving_hook() as here:
+        there.answer = lambda asked: {"allow": True, "user": "ann"} if asked["token"] == "a" else NO
+        client.callbacks.set(f"{team}/b/", there.url, secret=SECRET, authenticates=True)
+        assert Lfs(api.under_test.address, old, "a").download(FILE) == FILE
+        assert {asked["repository"] for asked in there.asked} == {new}
+        assert reads(api, old, "b") == reads(api, f"{team}/a/free", "b")
+
+        # The former folder's tokens stay with its own callback, whose yes does not open the path.
+        here.answer = lambda _asked: {"allow": True, "user": "bob"}
+        client.callbacks.set(f"{team}/a/", here.url, secret=SECRET, authenticates=True)
+        assert not can_read(api, old, "c")
+        assert "c" not in {asked["token"] for asked in there.asked}
+
+        for folder in "ab":
+            client.callbacks.remove(f"{team}/{folder}/")
+
+
+@needs_openssh
+def test_ssh_serves_reads_and_refuses_writes(api, work, key, old, new):
+    address = api.under_test.edge.config.listen.ssh
+    work.git("remote", "add", "origin", f"ssh://git@{address}/{old}")
+
+    def run(command, sent=b""):
+        argv = [*ssh_command(key), f"ssh://git@{address}", command]
+        return subprocess.run(argv, input=sent, capture_output=True, timeout=240, check=False)
+
+    for command in (["fetch", "origin"], ["archive", "--remote=origin", "-o", "a.tar", "main"]):
+        assert f"was renamed to {new!r}" in work.git(*command, environment=with_key(key)).stderr
+
+    get = encode(f"get-object {named(FILE)['oid']}\n".encode()) + FLUSH
+    assert FILE in run(f"git-lfs-transfer {old} download", get).stdout
+    login = json.loads(run(f"git-lfs-authenticate {old} download").stdout)
+    assert login["href"].endswith(f"/{new}.git/info/lfs")
+    assert b"git remote set-url" in run(f"git-lfs-authenticate {old} upload").stderr
+
+    refused = work.git("push", "origin", "main:more", environment=with_key(key), check=False)
+    assert refused.returncode
+    paste(work, refused.stderr)
+    work.git("push", "origin", "main:more", environment=with_key(key))
+
+
+# ---- writing
+
+
+def test_writers_are_refused_and_told_the_new_path(api, work, team, old, new):
     single = add_user(api, "write", new)
     for token in (TOKEN, add_user(api, "write", f"{team}/").token, single.token):
-        for answer in answers(api, work, old, token):
+        for answer in refusals(api, work, old, token):
             assert new in answer
-            assert f"quorepo repo create {old}" in answer
+            assert "repo create" not in answer  # that would take the path from all clones
     assert listed(api, TOKEN, path_prefix=team) == [new]
 
 
-def test_others_learn_no_path_and_create_nothing_by_a_push(api, work, team, moved):
-    old, new = moved
+def test_others_learn_no_path_and_create_nothing_by_a_push(api, work, team, old, new):
     for folder in ("a/", "c/"):
-        for answer in answers(api, work, old, add_user(api, "write", f"{team}/{folder}").token):
+        for answer in refusals(api, work, old, add_user(api, "write", f"{team}/{folder}").token):
             assert "renamed" not in answer
             assert new not in answer
     assert listed(api, TOKEN, path_prefix=team) == [new]
 
 
-def test_a_public_repository_is_found_without_a_credential(api, moved):
-    old, new = moved
-    add_user(api)
-    url = "http://" + api.under_test.url(old).rpartition("@")[2]
-    assert "could not read Username" in git("ls-remote", url, check=False).stderr
-    grant(api, "@anyone", "read", new)
-    assert new in git("ls-remote", url, check=False).stderr
-    create(api, old)  # git must be asked for the credential of this repository
-    assert "could not read Username" in git("ls-remote", url, check=False).stderr
-
-
-def test_the_old_path_can_be_used_again(api, work, team, moved):
-    old, new = moved
-    work.commit("first")
+@pytest.mark.parametrize("name", ["app", "it's $(a)+é"])
+def test_the_advised_command_changes_only_a_remote_with_the_former_path(api, tmp_path, team, name):
+    old, new, work = f"{team}/{name}", f"{team}/b/{name}", WorkTree(tmp_path / "own")
     create(api, old)
-    work.git("push", api.under_test.url(old), "main")
-    delete(api, old)
-    work.git("push", api.under_test.url(old), "main")
-    delete(api, new)
-    work.git("push", api.under_test.url(f"{team}/between"), "main")
+    rename(api, old, new)
+    base, quoted = f"http://{api.under_test.address}", quote(name)
+    work.commit("first")
+    advice = work.git("push", api.under_test.url(quote(old)), "main", check=False).stderr
+
+    work.git("remote", "add", "origin", base)
+    for url, changes in [
+        (f"{base}/{team}/{quoted}.git", True),
+        (f"git@host:{old}", True),
+        (f"{base}/{team}/{quoted}2.git", False),
+    ]:
+        work.git("remote", "set-url", "origin", url)
+        paste(work, advice)
+        now = work.git("remote", "get-url", "origin").stdout.strip()
+        assert now == (f"{base}/{team}/b/{quoted}.git" if changes else url)
 
 
-@needs_openssh
-def test_ssh_tells_the_new_path(tmp_path, work):
-    (tmp_path / "node").mkdir()
-    with running_ssh(tmp_path / "node") as ssh:
-        edge, key = ssh.server.edge, with_key(ssh.keys["write"])
-        work.commit("first")
-        work.git("push", ssh.url("old"), "main", environment=key)
-        place = ssh.server.do(edge.repositories.resolve("old"))
-        ssh.server.do(
-            edge.repositories.reservations.rename(place, "new", 1, edge.origins.new("boss"))
-        )
-        for command in ("push", "fetch"):
-            result = work.git(command, ssh.url("old"), "main", environment=key, check=False)
-            assert "it was renamed to 'new'" in result.stderr
+# ---- taking the path
+
+
+@pytest.fixture(params=["create", "bundle", "fork", "separate fork", "rename", "undelete"])
+def take(request, api, work, team):
+    """Returns a function that puts a new repository of the user's at a path."""
+
+    def take(path, token):
+        if request.param in ("create", "bundle"):
+            return outcome(create if request.param == "create" else unbundle, api, path, token)
+
+        own = access.unique(f"{team}/own/app")
+        own_id = create(api, own, token)
+        work.git("push", api.under_test.url(own), "main")
+        if request.param == "rename":
+            return outcome(rename, api, own, path, token)
+        if request.param == "undelete":
+            delete(api, own)
+            return outcome(access.undelete, api, own_id, path, token)
+        return outcome(access.fork, api, own, path, request.param != "fork", token)
+
+    return take
+
+
+def test_taking_a_former_path_needs_an_admin_of_the_repository(api, take, team, old, new):
+    user = add_user(api, "write", f"{team}/")
+    grant(api, user.user, "admin", f"{team}/own/")
+    assert take(f"{team}/a/free", user.token) == "OK"
+    assert take(old, user.token) == "PERMISSION_DENIED"
+    assert can_read(api, old, user.token)
+
+    grant(api, user.user, "admin", new)
+    assert take(old, user.token) == "OK"
+    assert Lfs(api.under_test.address, old).codes("download", FILE) == [404]
+
+
+def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, new):
+    request = repository_pb2.CreateRepositoryRequest(path=old)
+    for token, is_told in [(add_user(api, "write", f"{team}/a/").token, False), (WRITER, True)]:
+        refused = api.refused(api.repositories.CreateRepository, request, token)
+        assert (refused.code, new in refused.text) == ("PERMISSION_DENIED", is_told)
+
+    token = add_user(api, "admin", f"{team}/a/").token
+    metadata = [("authorization", f"Bearer {token}")]
+    _, call = api.repositories.CreateRepository.with_call(request, metadata=metadata)
+    assert "former path" in str(call.trailing_metadata())
+    work.git("push", api.under_test.url(old, token), "main")
+
+
+@pytest.mark.parametrize("kind", ["reserve_path", "rename_path"])
+def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatch, team, kind):
+    old, own, token = f"{team}/old", f"{team}/own", add_user(api, "write", f"{team}/").token
+    moved_id = create(api, old)
+    create(api, own, token)
+    edge, core = api.under_test.edge, api.under_test.core
+    propose = core.propose
+
+    async def rename_first(group, command, *arguments):
+        if command.HasField(kind):
+            monkeypatch.undo()
+            place = Reservation(old, moved_id, 1)
+            await edge.reservations.rename(place, f"{team}/new", 1, Origin.new("admin"))
+        return await propose(group, command, *arguments)
+
+    monkeypatch.setattr(core, "propose", rename_first)
+    taking = (create, api, old) if kind == "reserve_path" else (rename, api, own, old)
+    assert outcome(*taking, token) == "PERMISSION_DENIED"
+    assert listed(api, TOKEN, path_prefix=team) == [f"{team}/new", own]

@@ -229,6 +229,14 @@ def test_what_a_reader_may_not_see_is_in_no_bundle(server: EdgeUnderTest, tmp_pa
     assert b"is not offered any more" in gone.body
 
 
+def test_a_clone_at_a_former_path_gets_the_bundle(server: EdgeUnderTest, pushed: WorkTree) -> None:
+    edge, old = server.edge, "bundles/old"
+    pushed.git("push", "--quiet", server.url(old), "main")
+    place = server.do(edge.repositories.resolve(old))
+    server.do(edge.reservations.rename(place, "bundles/new", 1, edge.origins.new("admin")))
+    assert get(server, url_of(ask(server, old), old)).status == 200
+
+
 def test_arguments_and_small_repositories(server: EdgeUnderTest, work: WorkTree) -> None:
     work.commit("small")
     work.git("push", "--quiet", server.url("bundles/small"), "main")

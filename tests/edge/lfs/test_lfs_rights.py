@@ -180,9 +180,8 @@ def test_an_upload_creates_a_repository_as_a_push_would(api, client, lfs, app, t
     lfs(user.token, new).upload(NEW)
     delete(api, new, user.token)  # its creator is its admin
     rename(api, app, f"{team}/moved")
-    for operation in ("upload", "download"):
-        status, why = message(lfs().batch(operation, NEW))
-        assert (status, f"renamed to '{team}/moved'" in why) == (404, True)
+    status, why = message(lfs().batch("upload", NEW))
+    assert (status, f"renamed to '{team}/moved'" in why) == (404, True)
     assert lfs(path=f"{team}/moved").download(FILE) == FILE
     pushes = api.under_test.edge.pushes
     closed = pushes.push_config.model_copy(update={"create_on_push": False})

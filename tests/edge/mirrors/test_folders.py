@@ -371,6 +371,15 @@ def test_mirrors_have_the_owner_and_the_credential_of_the_folder(api, old, follo
     assert "does not follow it" in old.client.mirrors.sync(moved)[0].status.waits
 
 
+def test_a_followed_path_gets_a_new_mirror_after_a_rename(api, old, follow, team):
+    follow()
+    refs_of(old.here)
+    old.client.repositories.rename(old.path, f"{team}-kept")
+    reader = add_user(api, "read", f"{team}/")
+    assert advance(old) == refs_of(api.under_test.url(old.path, reader.token))[MAIN]
+    assert refs_of(old.here) == refs_of(old.url)
+
+
 def test_missing_lfs_files_can_be_accepted_for_one_repository(old, follow):
     advance(old, files={"a.bin": pointer(b"lost")})
     follow()

@@ -50,7 +50,12 @@ class _World:
         self._known: list[str] = []
         self._late: set[asyncio.Task[log_pb2.Result]] = set()
         self._reservations = Reservations(
-            self, self._holder, self._applied, AsyncMock(), self._leftover
+            self,
+            self._holder,
+            self._applied,
+            AsyncMock(),
+            self._leftover,
+            AsyncMock(return_value=None),
         )
 
     async def all(self, clients: int, calls: int) -> None:

@@ -53,6 +53,18 @@ def test_a_former_path_resolves_to_the_repository_last_renamed_from_it(directory
     assert paths.renamed_from(directory.connection, "b") == ("c", "r2")
 
 
+def test_a_former_path_is_taken_only_if_the_command_names_who_left_it(directory):
+    rename(directory, "a", "b")
+
+    def reserve(**fence):
+        return directory.apply(log_pb2.ReservePath(path="a", repository_id="r2", group=1, **fence))
+
+    for other in ("", "r3"):
+        assert reserve(moved_id=other).rejection.reason == log_pb2.REJECTION_REASON_REVERIFY
+    assert reserve(moved_id="r1").path.created
+    assert reserve(moved_id="").path.repository_id == "r2"  # it is no longer free
+
+
 def test_a_temporary_path_and_a_deleted_repository_leave_no_old_path(directory):
     directory.apply(log_pb2.ReservePath(path=".importing/x", repository_id="r2", group=1))
     rename(directory, ".importing/x", "imported", "r2")

@@ -50,7 +50,9 @@ def test_a_rename_that_others_always_overtake_ends_and_may_be_repeated() -> None
     """The new path is taken at each proposal, and free again at each read."""
     core = Mock(propose=AsyncMock(side_effect=AlreadyExists("taken")))
     holder, applied = AsyncMock(return_value=None), AsyncMock(return_value={1: 0})
-    reservations = Reservations(core, holder, applied, AsyncMock(), holder)
+    reservations = Reservations(
+        core, holder, applied, AsyncMock(), holder, AsyncMock(return_value=None)
+    )
     origin = Mock(Origin, command=log_pb2.Command)
     origin.step.return_value = origin
     with pytest.raises(Unavailable, match=r"concurrent requests .* 'new'"):

@@ -1,0 +1,62 @@
+"""Finds the repository that git gets at a former path, and words the advice to use the new one.
+
+A former path is served in place, because git drops its credentials at a redirect. Checks no right,
+so the calling code must show a new path only to those who may read it.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+from urllib.parse import quote
+
+from quorepo.rpc.edge.access.mirror_records import folder_of
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import Resource
+from quorepo.storage.errors import RepositoryNotFound, Unavailable
+from quorepo.storage.names import AT
+
+RENAMED_TO = "renamed_to"  # in an error's metadata
+UrlOf = Callable[[str], str]  # returns a path's URL, in the client's protocol
+
+_SPECIAL = re.compile(r"[.^$*+?()[{|\\]")  # in POSIX's extended regular expressions
+
+
+def moved_from(directory: Directory, path: str) -> Resource | None:
+    """Returns the repository that a rename took from a normalized path, while that is free."""
+    return None if directory.resource(path).repository_id else directory.renamed_from(path)
+
+
+def served_at(directory: Directory, path: str) -> Resource | None:
+    """Returns the renamed repository that a fetch at a normalized path gets; None at other paths.
+
+    A mirrored folder keeps the paths that it follows, and creates their repositories again.
+    """
+    try:
+        moved = moved_from(directory, path)
+        return moved if moved and not folder_of(directory, path) else None
+    except Unavailable:  # the read of the path reports that, in its own terms
+        return None
+
+
+def rename_notice(old: str, address: str, url_of: UrlOf) -> str:
+    """Returns the line for a client that asked for the path `old`, and is served `address`."""
+    new, at, _moment = address.partition(AT)
+    advice = "use that path" if at else _set_url(old, url_of(new))
+    return f"warning: repository {old!r} was renamed to {new!r}; {advice}\n"
+
+
+def advise_new_url(error: BaseException, url_of: UrlOf) -> None:
+    """Adds the command that updates git's remote to an error that names a new path."""
+    if isinstance(error, RepositoryNotFound) and (new := error.metadata.get(RENAMED_TO)):
+        error.next_step = f"it was renamed to {new!r}; {_set_url(error.path, url_of(new))}"
+
+
+def _set_url(old_path: str, new_url: str) -> str:
+    """Returns advice that ends in a command. git does not send its remote's name, and `origin` may
+    be another repository. So the command has a pattern, without whose match git changes nothing."""
+    spellings = [_SPECIAL.sub(r"\\\g<0>", each) for each in (old_path, quote(old_path))]
+    path = spellings[0] if len(set(spellings)) == 1 else f"({'|'.join(spellings)})"
+    command = ["git", "remote", "set-url", "origin", new_url, f"[/:]{path}(\\.git)?/?$"]
+    return f"update your remote: {shlex.join(command)}"
