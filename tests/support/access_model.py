@@ -27,6 +27,7 @@ class Model:
         self.names = {user: {user, ANYONE} for user in (*users, ANONYMOUS)}  # whose grants count
         self.folders = {}  # by folder: the roles by name
         self.own = {}  # the same by the path of each repository
+        self.moved = {}  # the present paths by former path
 
     def roles(self, path, own=()):
         """The role of each name on a repository at this path that has these own grants."""
@@ -46,7 +47,17 @@ class Model:
         return path in self.own and self.role(user, path, self.own[path]) >= role
 
     def may_create(self, user, path):
-        return path not in self.own and self.role(user, path) >= WRITE
+        if path in self.own or self.role(user, path) < WRITE:
+            return False
+        if path not in self.moved:
+            return True
+        folders = [*folders_of(path), *folders_of(self.moved[path])]
+        is_above = any(self.role(user, f"{folder}any") == ADMIN for folder in folders)
+        return is_above or self.has(user, ADMIN, self.moved[path])
+
+    def fetched_at(self, path):
+        """The path of the repository that git gets at this one."""
+        return path if path in self.own else self.moved.get(path, path)
 
     def exclusions(self, source, own, target):
         """The grants of `none` that a copy gets, unless the target's own folders say otherwise."""
@@ -78,7 +89,6 @@ class World:
         self.tokens = {ROOT: TOKEN, ANONYMOUS: ""} | {one.user: one.token for one in made}
         self.browsers = {user: Browser(api.under_test.address) for user in (*self.users, ANONYMOUS)}
         self.deleted = []  # the id, the path and the own grants
-        self.moved = {}  # the present paths by former path, where no push creates a repository
         self.left = {}  # the own grants of the repository that left a path last
         self.model = Model(self.users)
         for user in self.users:
@@ -148,7 +158,7 @@ class World:
     def push(self, user, _path, path):
         if path in self.model.own:
             return True
-        may = self.model.may_create(user, path) and path not in self.moved
+        may = self.model.may_create(user, path) and path not in self.model.moved
         assert access.push_tag(self.api, path, self.tokens[user])[0] == may
         if may:
             last = {was: own for _, was, own in self.deleted}.get(path, self.left.get(path, {}))
@@ -170,8 +180,8 @@ class World:
         if self.works(may, user, access.rename, self.api, path, other):
             own.update(model.exclusions(path, own, other))
             model.own[other] = self.left[path] = model.own.pop(path)
-            former = [old for old, now in self.moved.items() if now == path]
-            self.moved |= dict.fromkeys([path, *former], other)
+            former = [old for old, now in model.moved.items() if now == path]
+            model.moved |= dict.fromkeys([path, *former], other)
         return may
 
     def delete(self, user, path, _other):
@@ -180,7 +190,8 @@ class World:
             gone = self.api.call(self.api.repositories.DeleteRepository, request, token)
             self.left[path] = self.model.own[path]
             self.deleted.append((gone.repository_id, path, self.model.own.pop(path)))
-            self.moved = {old: now for old, now in self.moved.items() if path not in (old, now)}
+            moved = self.model.moved.items()
+            self.model.moved = {old: now for old, now in moved if path not in (old, now)}
 
         return self.works(self.model.has(user, ADMIN, path), user, send)
 
@@ -206,7 +217,8 @@ class World:
         reads = model.has(user, READ, path)
         writes = user != ANONYMOUS and model.has(user, WRITE, path)
         state = user, path, vars(model)
-        assert access.can_fetch(api, path, token) == reads, state
+        fetches = model.has(user, READ, model.fetched_at(path))
+        assert access.can_fetch(api, path, token) == fetches, state
         assert (self.browsers[user].get(f"/{path}.git/").status == 200) == reads, state
         if path in model.own:
             assert access.push_tag(api, path, token)[0] == writes, state

@@ -57,7 +57,8 @@ def test_a_former_path_is_taken_only_if_the_command_names_who_left_it(directory)
     rename(directory, "a", "b")
 
     def reserve(**fence):
-        return directory.apply(log_pb2.ReservePath(path="a", repository_id="r2", group=1, **fence))
+        command = log_pb2.ReservePath(path="a", repository_id="r2", group=1, **fence)
+        return directory.apply(command).result
 
     for other in ("", "r3"):
         assert reserve(moved_id=other).rejection.reason == log_pb2.REJECTION_REASON_REVERIFY
