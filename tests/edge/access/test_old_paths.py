@@ -21,6 +21,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
@@ -319,6 +320,19 @@ def test_taking_a_former_path_needs_an_admin_of_the_repository(api, take, team, 
     grant(api, user.user, "admin", new)
     assert take(old, user.token) == "OK"
     assert Lfs(api.under_test.address, old).codes("download", FILE) == [404]
+
+
+def test_level_16_checks_the_right_without_a_field_that_old_nodes_ignore(
+    api, monkeypatch, old, new
+):
+    token, commands = add_user(api, "write", "/").token, api.under_test.core.commands
+    monkeypatch.setattr(Directory, "level", 16)
+    assert outcome(create, api, old, token) == "PERMISSION_DENIED"
+
+    commands.clear()
+    create(api, f"{old}-2", token)
+    [reservation] = [each for each in commands if each.HasField("reserve_path")]
+    assert (reservation.level, reservation.reserve_path.HasField("moved_id")) == (16, False)
 
 
 def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, new):

@@ -87,6 +87,12 @@ def test_a_retried_fork_grants_nothing_on_the_moved_repository(api, team):
     first = api.call(api.repositories.ForkRepository, request, user.token)
     rename(api, request.new_path, f"{team}-secret")
     grant(api, user.user, "write", f"{team}/")
+    assert (
+        "applied before" in api.refused(api.repositories.ForkRepository, request, user.token).text
+    )
+
+    create(api, request.new_path)  # ends the former path, so that the retry gets further
+    delete(api, request.new_path)
     assert api.call(api.repositories.ForkRepository, request, user.token) == first
     assert reading(api, f"{team}-secret", user.token) == "NOT_FOUND"
 
