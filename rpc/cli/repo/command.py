@@ -488,7 +488,7 @@ def rename(
     If both paths end with a slash, the folder moves with its grants, rules, callbacks, webhooks
     and bindings. Repeat the command to finish an interrupted move.
 
-    The old path is freed immediately: clients that use it find nothing there.
+    Clones and fetches keep working at the old path; pushes there are refused.
 
     \b
     Example:
