@@ -96,6 +96,11 @@ class Routing:
                 if action in (f"{WEBHOOK} set", f"{WEBHOOK} remove")
             }
         )
+        # One that was moved and then removed still has its outbox under the former key.
+        stored = {one.subject for one in changes or () if one.action == f"{WEBHOOK} set"}
+        removed = {one.subject for one in changes or () if one.action == f"{WEBHOOK} remove"}
+        if names := stored & removed:
+            keys = list({*keys, *(key for key in self.outboxes if key[1] in names)})
         if changes is None:
             keys = list({*self.outboxes, *await self._directory.many_rows(records.stored_keys)})
         if changes is None or any(each.action == f"{WEBHOOK_SKIP} set" for each in changes):

@@ -22,6 +22,7 @@ from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.grpc.services.repositories import folder_moves
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.webhooks import dispatch, outbox
+from quorepo.rpc.edge.webhooks.routing import Routing
 from quorepo.storage.errors import StorageFull
 from quorepo.types import MirrorFolder
 from quorepo.v1.access_pb2 import Binding, Issuer
@@ -390,6 +391,30 @@ def test_webhook_gets_each_event_once(
     assert failed.id in {one.id for one in taken}
     assert all(one.is_signed_with(SECRET) and b"stranger" not in one.content for one in taken)
     assert not list(client.webhooks.list(old))
+
+
+def test_webhook_that_is_moved_and_removed_between_two_reads_stops(api, client, old, new):
+    edge, routings = api.under_test.edge, []
+    hook = client.webhooks.add(old, UNCALLED, secret=SECRET)
+
+    async def load():
+        if not routings:
+            stream = await edge.webhook_pages.stream()
+            parts = edge.deliverer, edge.directory, edge.webhook_pages, None, edge.states
+            routings.append(Routing(*parts, None, stream, None))
+        await routings[0]._load_changes()
+        return [key for key in routings[0].outboxes if hook.id in key]
+
+    assert api.under_test.do(load()) == [(old, hook.id)]
+    client.repositories.rename(old, new)
+    client.webhooks.remove(new, hook.id)
+    assert api.under_test.do(load()) == []
+
+
+def test_folder_without_a_slash_on_both_paths_gets_a_hint(client, old, new):
+    for paths in (old, new[:-1]), (old[:-1], new[:-1]):
+        with pytest.raises(errors.NotFound, match="end both paths with a slash"):
+            client.repositories.rename(*paths)
 
 
 def test_slashes_still_name_a_repository_without_such_a_folder(client, old):

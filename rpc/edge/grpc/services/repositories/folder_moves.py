@@ -124,9 +124,12 @@ class FolderMoves:
         if not repository.repository_id:
             return True
         moves = await self.directory.many_rows(unfinished_moves)
-        return any(one.source == folder.path for one in moves) or bool(
-            self.guard.administers(caller(), folder) and await self._page(folder.path)
-        )
+        is_moving = any(one.source == folder.path for one in moves)
+        return is_moving or await self.has_repositories(folder)
+
+    async def has_repositories(self, folder: Resource) -> bool:
+        """Returns whether the caller administers a folder, and it has a repository."""
+        return self.guard.administers(caller(), folder) and bool(await self._page(folder.path))
 
     async def move(
         self, request: RenameRepositoryRequest, origin: Origin

@@ -140,7 +140,12 @@ class UpdateCalls:
         origin = self._origins.of(request)
         if await self._folder_moves.is_meant(request, origin):
             return await self._folder_moves.move(request, origin)
-        return await self._rename(request, context, origin)
+        try:
+            return await self._rename(request, context, origin)
+        except RepositoryNotFound as error:
+            if await self._folder_moves.has_repositories(Resource(f"{error.path}/")):
+                error.next_step = "to move the folder, end both paths with a slash"
+            raise
 
     async def _rename(
         self, request: repository_pb2.RenameRepositoryRequest, context: Context, origin: Origin
