@@ -417,6 +417,22 @@ def test_folder_without_a_slash_on_both_paths_gets_a_hint(client, old, new):
             client.repositories.rename(*paths)
 
 
+def test_dry_run_refuses_a_former_path_as_the_rename_does(api, client, endpoint, old, new):
+    client.repositories.rename(f"{old}app", f"{new}app")
+    with as_user(endpoint, add_user(api, "write", old)) as writer:
+        writer.repositories.create(f"{old}mine")
+        for dry_run in True, False:
+            with pytest.raises(errors.PermissionDenied):
+                writer.repositories.rename(f"{old}mine", f"{old}app", dry_run=dry_run)
+
+
+def test_clones_keep_working_after_a_move_and_it_can_be_reversed(api, client, old, new):
+    user = add_user(api, "read", old)
+    client.repositories.rename(old, new)
+    assert can_fetch(api, f"{old}app", user.token)
+    assert client.repositories.rename(new, old).repository_count == 2
+
+
 def test_slashes_still_name_a_repository_without_such_a_folder(client, old):
     assert client.repositories.rename(f"{old}app/", f"{old}other/").path == f"{old}other"
 
