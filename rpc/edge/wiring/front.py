@@ -48,7 +48,7 @@ class Front(ReadPath):
     push_slots = pushes = quotas = readiness = ref_restores = ref_updates = repositories = _ABSENT
     repository_rules = retries = rule_checker = separate_forks = transactions = _ABSENT
     commit_names = folder_targets = large_entries = path_warnings = restrictions = _ABSENT
-    lfs_checker = _ABSENT
+    folder_moves = lfs_checker = _ABSENT
 
     def wire(self, joined: Joined, front_count: int) -> None:
         """Adds the parts that need the edge."""
