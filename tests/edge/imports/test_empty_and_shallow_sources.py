@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 from support.edge import TOKEN
-from support.git import git, refs_of
+from support.git import WorkTree, git, refs_of
 from support.http_backend import backend
 from support.importing import PB, STATES, answer, begin, failed, imported
 
@@ -90,6 +90,24 @@ def test_a_bundle_without_refs_and_objects_gives_an_empty_repository(client, pat
     assert client.repositories.get(path).object_format == "sha256"
     with pytest.raises(errors.AlreadyExists):
         client.imports.from_bundle(path, bundle)
+
+
+@pytest.mark.parametrize("way", ["import", "bundle"])
+def test_the_copy_of_an_undecided_source_takes_sha256(api, client, path, tmp_path, way):
+    if way == "bundle":
+        pack = b"PACK\0\0\0\2\0\0\0\0"
+        client.imports.from_bundle(
+            path, b"# v2 git bundle\n\n" + pack + hashlib.sha1(pack).digest()
+        )
+    else:  # an undecided repository looks like this one
+        git("init", "--quiet", "--bare", "--object-format=sha1", str(tmp_path / "empty.git"))
+        with backend(tmp_path) as source:
+            imported(api, path, source.url("empty.git"))
+
+    work = WorkTree(tmp_path / "work", object_format="sha256")
+    work.commit("first")
+    work.git("push", "--quiet", api.under_test.url(path), "main")
+    assert client.repositories.get(path).object_format == "sha256"
 
 
 def test_a_shallow_source_is_named_unless_it_has_everything(api, client, path, history, tmp_path):
