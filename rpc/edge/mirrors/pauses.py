@@ -30,12 +30,21 @@ class _Streak:
 
     count: int = 0
     last_at: float = -math.inf  # monotonic
+    # The `_use` that tries the credential after a pause, and since when. Without it, all jobs that
+    # start at that moment would each add a failed login.
+    probe: tuple[int, float] | None = None
 
     @property
-    def left_s(self) -> float:
-        if self.count < _REFUSALS_MAX:
+    def is_tripped(self) -> bool:
+        return self.count >= _REFUSALS_MAX
+
+    def left_s(self, use: int) -> float:
+        if not self.is_tripped:
             return 0
-        return max(0, self.last_at + _REFUSED_PAUSE_S - time.monotonic())
+        since = self.last_at
+        if self.probe and self.probe[0] != use:
+            since = max(since, self.probe[1])
+        return max(0, since + _REFUSED_PAUSE_S - time.monotonic())
 
 
 class Pauses:
@@ -49,10 +58,29 @@ class Pauses:
 
     def refused_s(self, mirror: Mirror) -> float:
         """How long the mirror's credential is still withheld after 401s. No reader should wait."""
+        return max((one.left_s(_use(mirror)) for one in self._streaks_over(mirror)), default=0)
+
+    def _streaks_over(self, mirror: Mirror) -> list[_Streak]:
+        """Returns the streaks that can pause the mirror."""
         if not self._streaks:
-            return 0
+            return []
         kinds = (True,) if _use(mirror) in self._working else (True, False)
-        return max(self._streaks.get((_key(mirror), kind), _Streak()).left_s for kind in kinds)
+        return [one for kind in kinds if (one := self._streaks.get((_key(mirror), kind)))]
+
+    @contextlib.contextmanager
+    def _probing(self, mirror: Mirror) -> Iterator[None]:
+        """After a pause, withholds the credential from other mirrors until the block ends."""
+        probe = _use(mirror), time.monotonic()
+        streaks = [one for one in self._streaks_over(mirror) if one.is_tripped]
+        for streak in streaks:
+            if streak.probe is None or streak.probe[0] != probe[0]:
+                streak.probe = probe
+        try:
+            yield
+        finally:
+            for streak in streaks:
+                if streak.probe is probe:
+                    streak.probe = None
 
     def left_s(self, mirror: Mirror) -> float:
         """How long the server has asked the mirror to leave it alone."""
@@ -88,7 +116,8 @@ class Pauses:
         # A reader's own credential has a budget of refusals instead.
         is_stored = mirror.record.authorization and not mirror.record.forge_decides
         try:
-            yield
+            with self._probing(mirror):
+                yield
         except SourceFailed as error:
             if is_stored and error.status == 401:
                 self._count_refusal(mirror)
