@@ -111,6 +111,24 @@ def test_an_undecided_repository_takes_sha256_and_one_with_sha1_refuses_it(
         pair.send(f"{base}-sha1.git", f"Bearer {TOKEN}")
 
 
+def test_a_resent_push_overwrites_no_work_of_others(pair, remote):
+    pair.send()
+    pair.work.commit("ours", {"a": "ours"})
+    pair.push("main")
+    theirs = pair.work.commit("theirs", {"a": "theirs"})
+
+    def lose_first_answer(handler):
+        if is_first := handler.command == "POST" and pair.there()["main"] != theirs:
+            pair.push_there("main")
+            answer(handler, 502)
+        return is_first
+
+    remote.instead = lose_first_answer
+    changed, left_alone = pair.send()
+    assert (changed, list(left_alone)) == (0, [b"refs/heads/main"])
+    assert pair.there()["main"] == theirs
+
+
 def test_an_edit_of_a_large_file_goes_as_a_delta(pair, monkeypatch):
     text = random.Random(1).randbytes(100_000).hex()
     sizes = []

@@ -15,6 +15,7 @@ from support.state.state_log import REPOSITORY, Machine
 from quorepo.cluster.backup.archive import core_feed
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings, now_ms
+from quorepo.cluster.backup.archive.saved_progress import GroupProgress, SavedProgress
 from quorepo.cluster.backup.archiver import led_group
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.backup_status import GAP_SHOWN_MS, backup_status
@@ -236,3 +237,11 @@ def test_a_damaged_saved_progress_is_replaced(leader):
     file.write_bytes(bytes(len(content)))
     leader.restart()
     assert file.read_bytes() == content
+
+
+def test_a_reused_disk_ignores_the_progress_of_another_cluster_or_archive(tmp_path):
+    groups = {1: GroupProgress(7)}
+    assert SavedProgress(tmp_path, "s3://a", "old").write(groups)
+    assert SavedProgress(tmp_path, "s3://a", "old").read() == groups
+    assert SavedProgress(tmp_path, "s3://a", "restored").read() == {}
+    assert SavedProgress(tmp_path, "s3://b", "old").read() == {}
