@@ -41,7 +41,7 @@ def typescript_project(tmp_path_factory):
     (project / "receiver.ts").write_text(receiver, encoding="utf-8")
     shutil.copytree(ROOT / "tests/clients/typescript", project, dirs_exist_ok=True)
     run(project, install, SOURCE=str(source), npm_config_offline="true")
-    types = f"--skipLibCheck --typeRoots {modules}/@types"
+    types = f"--skipLibCheck --types node --typeRoots {modules}/@types"
     run(project, f"{modules}/.bin/tsc --strict --module nodenext {types} *.ts")
     return project
 
