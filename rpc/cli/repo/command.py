@@ -496,7 +496,7 @@ def rename(
       quorepo repo rename platform/ infra/ --dry-run
     """
     may_be_folder = path.endswith("/") and new_path.endswith("/")
-    with api_client(settings) as client:
+    with api_client(settings) as client, _advising_to_repeat(may_be_folder and not dry_run):
         renamed = client.repositories.rename(
             path,
             new_path,
@@ -524,6 +524,16 @@ def rename(
             "warning: its own grants, rules and LFS locks stay, but it now inherits from another "
             f"folder; see quorepo access who {shlex.quote(renamed.path)}"
         )
+
+
+@contextlib.contextmanager
+def _advising_to_repeat(is_folder_move: bool) -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        if is_folder_move:
+            note("the folder may be half moved; repeat this command to finish the move")
+        raise
 
 
 @command.command("fork")

@@ -50,7 +50,10 @@ def rename_notice(old: str, address: str, url_of: UrlOf) -> str:
 def advise_new_url(error: BaseException, url_of: UrlOf) -> None:
     """Adds the command that updates git's remote to an error that names a new path."""
     if isinstance(error, RepositoryNotFound) and (new := error.metadata.get(RENAMED_TO)):
-        error.next_step = f"it was renamed to {new!r}; {_set_url(error.path, url_of(new))}"
+        error.next_step = (
+            f"it was renamed to {new!r}; update any URL in .lfsconfig, and "
+            + _set_url(error.path, url_of(new))
+        )
 
 
 def _set_url(old_path: str, new_url: str) -> str:

@@ -237,7 +237,9 @@ def test_ssh_serves_reads_and_refuses_writes(api, work, key, old, new):
     assert FILE in run(f"git-lfs-transfer {old} download", get).stdout
     login = json.loads(run(f"git-lfs-authenticate {old} download").stdout)
     assert login["href"].endswith(f"/{new}.git/info/lfs")
-    assert b"git remote set-url" in run(f"git-lfs-authenticate {old} upload").stderr
+    refusal = run(f"git-lfs-authenticate {old} upload").stderr
+    assert b"git remote set-url" in refusal
+    assert b".lfsconfig" in refusal  # its URL overrides the remote's
 
     refused = work.git("push", "origin", "main:more", environment=with_key(key), check=False)
     assert refused.returncode

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -18,6 +19,7 @@ from quorepo import errors
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove, SetIssuer, SetPolicy
 from quorepo.rpc.cli.repo.command import rename
+from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.edge.callbacks.records import callbacks_on
 from quorepo.rpc.edge.grpc.services.repositories import folder_moves
 from quorepo.rpc.edge.request.origin import Origin
@@ -215,6 +217,12 @@ def test_command_reports_the_plan_and_an_unfinished_move(endpoint, old, new, bef
     before_entries(once(is_rename, fail))
     assert run().exit_code == 7
     assert run().output == f"renamed {old} to {new}, with 2 repositories\n"
+
+
+def test_interrupted_command_says_that_it_must_be_repeated(endpoint, old, new, monkeypatch):
+    monkeypatch.setattr(Repositories, "rename", Mock(side_effect=KeyboardInterrupt))
+    environment = {"QUOREPO_ENDPOINT": endpoint, "QUOREPO_TOKEN": TOKEN}
+    assert "repeat this command" in CliRunner().invoke(rename, [old, new], env=environment).stderr
 
 
 def test_repository_created_during_the_move_goes_along(client, old, new, before_entries):
