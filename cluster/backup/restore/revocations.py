@@ -17,6 +17,7 @@ from quorepo.cluster.backup.restore.archived_access import (
     place_of,
 )
 from quorepo.cluster.backup.restore.draft import Draft, wrap
+from quorepo.cluster.backup.restore.later_moves import LaterMoves
 from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.apply import load_position
@@ -114,6 +115,7 @@ class _Comparison:
             parting,
         ).fetchall()
         self._events = {row[:length] for row in self._history for length in (1, 2, 3, 4)}
+        self._folders = LaterMoves(self._history)
 
     def changes(self) -> _Changes:
         if self._is_cut and not self._descends:
@@ -212,7 +214,7 @@ class _Comparison:
         above it, so removing a grant can widen a right, and adding a grant can narrow it."""
         own, later = _grants_in(self._own), self._later_grants()
         for subject, then in own.items():
-            since, kept = later[subject], dict(then)
+            since, kept = self._folders.roles_before(subject, later[subject]), dict(then)
             paths = {scope: self._path(scope) for scope in {*then, *since}}
             for path, scope in sorted(
                 ((path, scope) for scope, path in paths.items() if path),
@@ -285,7 +287,10 @@ class _Comparison:
     def _bindings(self) -> _Changes:
         """Yields removals of the bindings removed or changed since: a change may narrow one."""
         query = f"SELECT name, record FROM policies WHERE kind = '{BINDING}'"
-        for name, _ in self._lacking(query):
+        later = dict(self._later.execute(query).fetchall())
+        for name, then in self._lacking(query):
+            if self._folders.is_same_binding(then, later.get(name, b"")):
+                continue
             issuer = name.partition("/")[0]
             causes = (("binding set", name), ("binding remove", name), ("issuer remove", issuer))
             if any(self._happened(*cause) for cause in causes):
@@ -315,10 +320,13 @@ class _Comparison:
                 yield "the signing key is replaced", access_pb2.SetSigningKey(key=key, replace=True)
         query = f"SELECT scope, record FROM policies WHERE kind = '{CALLBACK}'"
         later = dict(self._later.execute(query).fetchall())
-        for scope, then in self._lacking(query):
-            kept = self._narrowing.callback(then, later.get(scope, b""))
-            action = "callback set" if scope in later else "callback remove"
-            if kept != then and self._happened(action, "", scope):
+        for scope, then in sorted(self._own.execute(query)):
+            last = self._folders.last_scope(scope)
+            if later.get(last) == then:
+                continue
+            kept = self._narrowing.callback(then, later.get(last, b""))
+            action = "callback set" if last in later else "callback remove"
+            if kept != then and self._happened(action, "", last):
                 # A command would refuse the callback of a deleted repository.
                 self._own.execute(
                     f"UPDATE policies SET record = ? WHERE kind = '{CALLBACK}' AND scope = ?",
@@ -355,18 +363,24 @@ class _Comparison:
             f" WHERE kind IN ('{WEBHOOK}', '{MIRROR}')"
         )
         there = {row[:3]: row[3] for row in self._later.execute(query)}
-        for kind, scope, name, _ in self._lacking(query):
-            later, what = there.get((kind, scope, name)), f"{kind} {name} on "
-            what += self._path(scope) or scope
+        for kind, scope, name, then in self._lacking(query):
+            scopes = self._folders.scopes(scope) if kind == WEBHOOK else [scope]
+            last = next((at for at in reversed(scopes) if (kind, at, name) in there), scope)
+            later = there.get((kind, last, name))
+            what = f"{kind} {name} on {self._path(scope) or scope}"
+            is_removed = any((f"{kind} remove", name, at) in self._events for at in scopes)
+
             # A command would refuse a deleted repository.
-            if (f"{kind} remove", name, scope) in self._events or (self._descends and not later):
+            if is_removed or (self._descends and not later):
                 self._own.execute(  # with its notes and skips
                     "DELETE FROM policies WHERE kind GLOB ?1 || '*' AND scope = ?2"
                     f" AND (name = ?3 OR (?1 = '{WEBHOOK}' AND name GLOB ?3 || '/*'))",
                     (kind, scope, name),
                 )
                 yield f"{what} is removed", None
-            elif kind == WEBHOOK and later and self._happened("webhook set", name, scope):
+            elif kind == WEBHOOK and later and self._happened("webhook set", name, last):
+                if (later := self._folders.unmoved_webhook(then, later)) == then:
+                    continue
                 self._own.execute(
                     "UPDATE policies SET record = ? WHERE kind = ? AND scope = ? AND name = ?",
                     (later, kind, scope, name),

@@ -441,6 +441,24 @@ def test_clones_keep_working_after_a_move_and_it_can_be_reversed(api, client, ol
     assert client.repositories.rename(new, old).repository_count == 2
 
 
+def test_taking_other_repositories_former_paths_needs_an_option(client, old, new):
+    client.repositories.create(f"{new}app")
+    client.repositories.rename(new, unique("third") + "/")
+    for dry_run in True, False:
+        with pytest.raises(errors.ApiError, match=f"clones of '{new}app'.*--allow-losses"):
+            client.repositories.rename(old, new, dry_run=dry_run)
+
+    [warning] = client.repositories.rename(old, new, allow_losses=True).warnings
+    assert f"clones of '{new}app'" in warning
+
+
+def test_history_names_both_folders_only_at_the_new_one(api, client, old, new):
+    client.repositories.rename(old, new)
+    query = "SELECT subject, scope, detail FROM access_history WHERE action = 'folder move set'"
+    rows = api.under_test.edge.directory.many_rows(lambda state: state.execute(query).fetchall())
+    assert (old, new, "clearing") in map(tuple, api.under_test.do(rows))
+
+
 def test_slashes_still_name_a_repository_without_such_a_folder(client, old):
     assert client.repositories.rename(f"{old}app/", f"{old}other/").path == f"{old}other"
 

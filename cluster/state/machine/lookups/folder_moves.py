@@ -15,7 +15,7 @@ from quorepo.internal.v1.access_pb2 import FolderMove, MoveCondition
 
 
 def unfinished_moves(connection: Connection) -> list[FolderMove]:
-    """Returns the moves of folders that have begun and not ended, sorted by source."""
+    """Returns the moves of folders that have begun and not ended, sorted by target."""
     check_rows(connection, "policies", FOLDER_MOVE)
     query = "SELECT record FROM policies WHERE kind = ? ORDER BY scope"
     return [FolderMove.FromString(row[0]) for row in connection.execute(query, (FOLDER_MOVE,))]

@@ -54,7 +54,7 @@ WEBHOOK: Final = "webhook"
 WEBHOOK_SKIP: Final = "webhook skip"
 
 # A folder's move that has begun and not ended.
-# Key: the folder that moves, "". Record: a serialized FolderMove.
+# Key: the new folder, the old folder. Record: a serialized FolderMove.
 # Deletion: by the move's last step.
 FOLDER_MOVE: Final = "folder move"
 

@@ -30,6 +30,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import BINDING, FOLDER_MO
 from quorepo.cluster.state.rows import PathRow
 from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove, MoveCondition, SetPolicy
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.former_paths import moved_from
 from quorepo.rpc.edge.access.grants import widest_administered
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
@@ -88,6 +89,7 @@ class _Run:
     new: list[Setting] = dataclasses.field(default_factory=list)
     read_index: int = 0  # of the directory, before those settings were read
     warnings: list[str] = dataclasses.field(default_factory=list)
+    taken: list[str] = dataclasses.field(default_factory=list)  # warnings of former paths
     has_begun: bool = False
 
 
@@ -174,7 +176,7 @@ class FolderMoves:
         for folder in folders:
             async for page in self._living(folder):
                 response.repository_count += len(page)
-        response.warnings.extend(_bounded(run.warnings))
+        response.warnings.extend(_bounded(run.warnings) + _bounded(run.taken))
         return response
 
     async def _counted_settings(self, run: _Run) -> list[str]:
@@ -262,12 +264,8 @@ class FolderMoves:
             "--allow-losses": [] if request.allow_losses else review.losses,
         }
         if options := [option for option, effects in refused.items() if effects]:
-            effects = "; ".join(one for each in refused.values() for one in _bounded(each))
-            raise Rejected(
-                f"if {folders.source!r} moves to {folders.target!r}, {effects}",
-                unchanged=True,
-                next_step=f"to accept that, pass {' '.join(options)}",
-            )
+            effects = [one for each in refused.values() for one in _bounded(each)]
+            raise _needs_options(folders, effects, options)
 
         is_copied = run.move.stage == FolderMove.STAGE_MOVING
         if is_copied and (differing := folders.differences(run.old, run.new)):
@@ -298,16 +296,24 @@ class FolderMoves:
 
     async def _check_repositories(self, run: _Run) -> None:
         """Raises what a rename would raise halfway, except for a callback's refusal."""
-        folders, ids = run.folders, []
+        folders, ids, run.taken = run.folders, [], []
         async for page in self._living(folders.source):
             await self.repositories.check_old_paths({row.path: row.repository_id for row in page})
             for row in page:
                 await self._check_path(row.path, folders)
                 ids.append(row.repository_id)
+                new_path = folders.moved(row.path)
+                former = moved_from(self.directory, new_path)
+                if former and former.repository_id != row.repository_id:
+                    run.taken.append(f"old clones of {new_path!r} get another repository")
+
                 if folders.entered and (view := await self._view(row)):
                     await self.repository_rules.check_in_folder(
-                        run.origin, view, folders.moved(row.path), folders.target, is_dry_run=True
+                        run.origin, view, new_path, folders.target, is_dry_run=True
                     )
+
+        if run.taken and not (run.request.allow_losses or run.has_begun):
+            raise _needs_options(folders, _bounded(run.taken), ["--allow-losses"])
 
         if any(quota.folder in folders.entered for quota in self.quotas.on(folders.target)):
             files = await self.reads.states.in_group(GROUP_STORAGE, lambda c: files_of(c, ids))
@@ -424,7 +430,7 @@ class FolderMoves:
             if remaining or await self._page(folders.source):
                 run.warnings.insert(0, _in_use_again(folders.source))
 
-        ending = ChangeAccess(set_policy=SetPolicy(kind=FOLDER_MOVE, scope=folders.source))
+        ending = ChangeAccess(set_policy=_record_of(folders))
         log_index = await self._propose(run, ending, run.origin)
         await self.access_changes.nodes_behind(log_index)
 
@@ -437,9 +443,9 @@ class FolderMoves:
         self, run: _Run, stage: FolderMove.Stage.ValueType, *, source_is_empty: bool = False
     ) -> None:
         move = FolderMove(source=run.move.source, target=run.move.target, stage=stage)
-        name = FolderMove.Stage.Name(stage).removeprefix("STAGE_").lower()
-        policy = SetPolicy(kind=FOLDER_MOVE, scope=move.source, record=move.SerializeToString())
-        policy.summary = name  # without the target, which the source's admins may not see
+        policy = _record_of(run.folders)
+        policy.record = move.SerializeToString()
+        policy.summary = FolderMove.Stage.Name(stage).removeprefix("STAGE_").lower()
         await self._change(run, [ChangeAccess(set_policy=policy)], source_is_empty=source_is_empty)
         run.move, run.has_begun = move, True
 
@@ -500,6 +506,12 @@ def _checked_folders(request: RenameRepositoryRequest) -> Folders:
     return Folders(source, target)
 
 
+def _record_of(folders: Folders) -> SetPolicy:
+    """Returns the key of a move's record. A restore needs both folders in the history, and the
+    source's admins may not see the target. So the target is the scope."""
+    return SetPolicy(kind=FOLDER_MOVE, scope=folders.target, name=folders.source)
+
+
 def _order(change: ChangeAccess) -> tuple[str, str]:
     return change.set_policy.kind, change.set_grant.role
 
@@ -509,6 +521,14 @@ async def _all(steps: Iterable[Awaitable[object]]) -> None:
     for result in await asyncio.gather(*steps, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
+
+
+def _needs_options(folders: Folders, effects: list[str], options: list[str]) -> Rejected:
+    return Rejected(
+        f"if {folders.source!r} moves to {folders.target!r}, {'; '.join(effects)}",
+        unchanged=True,
+        next_step=f"to accept that, pass {' '.join(options)}",
+    )
 
 
 def _unfinished(folders: Folders, error: QuorepoError) -> QuorepoError:

@@ -1,0 +1,85 @@
+"""Follows a folder's settings through the moves that a full restore undoes.
+
+A move removes the old folder's settings, but revokes nothing. So a restored setting is compared
+with its successor in the new folder. Knows only the moves that the history still has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from quorepo.cluster.state.machine.schema.policy_kinds import FOLDER_MOVE
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook
+from quorepo.v1.access_pb2 import Binding
+
+
+class _Move(NamedTuple):
+    source: str
+    target: str
+    revoked: set[str]  # the subjects that lost a grant in the source after the move had ended
+
+
+class LaterMoves:
+    """The moves of folders in a directory's history, in their order."""
+
+    def __init__(self, history: Iterable[Sequence[str]]) -> None:
+        """Each row of `history` begins with action, subject, scope and detail."""
+        self._begun: list[_Move] = []  # once for each stage
+        self._emptied: list[_Move] = []  # all their repositories have left the source
+        ended: list[_Move] = []
+
+        for action, subject, scope, detail, *_ in history:
+            if action == f"{FOLDER_MOVE} set":
+                self._begun.append(move := _Move(subject, scope, set()))
+                if detail == "clearing":
+                    self._emptied.append(move)
+            elif action == f"{FOLDER_MOVE} remove":
+                ended += [one for one in self._emptied if one[:2] == (subject, scope)][-1:]
+            elif action in ("revoke", "revoke below"):
+                for move in ended:
+                    if scope.startswith(move.source):
+                        move.revoked.add(subject)
+
+    def last_scope(self, scope: str) -> str:
+        """Returns the scope whose callback decides for a restored scope's repositories."""
+        return _followed(scope, self._emptied)[-1]
+
+    def scopes(self, scope: str) -> list[str]:
+        """Returns a restored scope or path, followed by those that it has moved to."""
+        return _followed(scope, self._begun)
+
+    def roles_before(self, subject: str, roles: dict[str, str]) -> dict[str, str]:
+        """Returns a subject's later roles by scope, with those of new folders on the old ones."""
+        for source, target, revoked in reversed(self._emptied):
+            if subject not in revoked:
+                inside = (scope for scope in roles if scope.startswith(target))
+                roles = {source + one.removeprefix(target): roles[one] for one in inside} | roles
+        return roles
+
+    def is_same_binding(self, then: bytes, later: bytes) -> bool:
+        """Returns whether two records of a binding differ only by the moves."""
+
+        def moved(record: bytes) -> Binding:
+            binding = Binding.FromString(record)
+            binding.repositories[:] = sorted({self.scopes(at)[-1] for at in binding.repositories})
+            return binding
+
+        return bool(self._begun and later) and moved(then) == moved(later)
+
+    def unmoved_webhook(self, then: bytes, later: bytes) -> bytes:
+        """Returns a webhook's later record with the folders that it had been on when restored."""
+        if not self._begun:
+            return later
+        stored = StoredWebhook.FromString(later)
+        del stored.spans[:]
+        stored.spans.extend(StoredWebhook.FromString(then).spans)
+        return stored.SerializeToString()
+
+
+def _followed(path: str, moves: Iterable[_Move]) -> list[str]:
+    paths = [path]
+    for source, target, _ in moves:
+        if paths[-1].startswith(source):
+            paths.append(target + paths[-1].removeprefix(source))
+    return paths
