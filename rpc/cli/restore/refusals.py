@@ -18,6 +18,7 @@ from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.output import text
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
+from quorepo.rpc.edge.access.former_paths import RENAMED_TO
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.rule_fields import Trait, fields_with, has_trait
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Role
@@ -57,6 +58,7 @@ class Refusals:
             _caution_of_many_refs(plan)
         else:
             normalize_path(plan.unfinished_path)
+            self._check_former_path(plan)
 
         rules = self._rules_over(plan)
         for rule in rules:
@@ -88,6 +90,24 @@ class Refusals:
             )
         if not self._user and self.live.roles_on("/") is None:
             plan.cautions.append(f"not checked: whether this token may write to {plan.path!r}")
+
+    def _check_former_path(self, plan: Plan) -> None:
+        """Checks the right to a renamed repository's path, if the caller may read that one."""
+        try:
+            self.client.repositories.get(plan.path)
+            return
+        except _UNSEEN as error:
+            if not (renamed := error.metadata.get(RENAMED_TO)):
+                return
+
+        what = f"{plan.path!r} is a former path of {renamed!r}"
+        folder = folders_above(plan.path)[0]
+        if self._user and all(self.live.roles_on(at) is None for at in (renamed, folder)):
+            raise Failure(
+                f"{what}, and clones may still use it",
+                next_step=f"give --as another path, or ask an admin of {folder!r}",
+            )
+        plan.cautions.append(f"{what}; clones that still use it will get the copy")
 
     def _check_mirror(self, plan: Plan) -> None:
         try:

@@ -337,6 +337,16 @@ def test_level_16_checks_the_right_without_a_field_that_old_nodes_ignore(
     assert (reservation.level, reservation.reserve_path.HasField("moved_id")) == (16, False)
 
 
+def test_a_dry_run_warns_that_it_would_take_a_former_path(api, client, team, old, new):
+    client.repositories.create(f"{team}/other")
+    request = repository_pb2.RenameRepositoryRequest(
+        path=f"{team}/other", new_path=old, dry_run=True
+    )
+    metadata = [("authorization", f"Bearer {TOKEN}")]
+    _, call = api.repositories.RenameRepository.with_call(request, metadata=metadata)
+    assert "former path" in str(call.trailing_metadata())
+
+
 def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, new):
     request = repository_pb2.CreateRepositoryRequest(path=old)
     for token, is_told in [(add_user(api, "write", f"{team}/a/").token, False), (WRITER, True)]:

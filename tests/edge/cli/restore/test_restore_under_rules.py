@@ -171,3 +171,17 @@ def test_a_dry_run_refuses_a_folder_without_room_for_the_temporary_name(site, pa
     site.client.repositories.create(app)
     long = "/".join([path, *["x" * 250] * 3, "x" * (250 - len(path)), "app"])
     assert "next: give another path with --as" in dry_run(site, app, site.moment(), "--as", long)
+
+
+def test_a_dry_run_knows_a_former_path(site, path, app):
+    former, renamed = f"{path}/former", f"{path}/renamed"
+    for each in app, former:
+        site.client.repositories.create(each)
+    site.client.repositories.rename(former, renamed)
+    user = add_user(site.api, "write", f"{path}/")
+    options = app, site.moment(), "--as", former
+
+    assert f"former path of '{renamed}'" in dry_run(site, *options, QUOREPO_TOKEN=user.token)
+    site.client.access.grant(user.user, "admin", renamed)
+    assert "will get the copy" in dry_run(site, *options, code=0, QUOREPO_TOKEN=user.token)
+    assert "will get the copy" in dry_run(site, *options, code=0)

@@ -233,6 +233,8 @@ class UpdateCalls:
         if await self._reads.find(new_path, consistency="local"):
             raise AlreadyExists(f"repository {new_path!r} already exists", unchanged=True)
         await self._quotas.admit_arrival(new_path, view.repository_id, view.repository_id)
+        wanted = Reservation(new_path, view.repository_id, view.group)
+        await self._repositories.check_former(wanted, origin)
 
         warnings += self._restrictions.preview(caller(), transfer)
         warnings += self._path_warnings.of_rename(transfer.source, transfer.target)
