@@ -35,6 +35,11 @@ if TYPE_CHECKING:
 @click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
 @click.option("--below", metavar="PATH", help="All repositories at or below this path.")
 @click.option("--as", "new_path", metavar="NEWPATH", help="Restore to this path instead of PATH.")
+@click.option(
+    "--override-rules",
+    is_flag=True,
+    help="As an admin of /, roll back refs that rules protect. The rules stay in force for others.",
+)
 @config_option(required=False)
 @click.option(
     "--allow-partial",
@@ -57,6 +62,7 @@ def command(
     repository: str | None,
     below: str | None,
     new_path: str | None,
+    override_rules: bool,
     config: str | None,
     allow_partial: bool,
     allow_unread_revocations: bool,
@@ -95,6 +101,8 @@ def command(
 
         if new_path is not None:
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
+        if override_rules:
+            raise click.UsageError("--override-rules needs --repository PATH or --below PATH.")
         source = located(source, config, settings) if config else source
         choice = RestoreOptions(source, at, timeline, **allowed)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
@@ -117,5 +125,10 @@ def command(
     if new_path and below is None:
         warn(*slash_warnings(new_path))
     restore_repositories(
-        located(source, config, settings), selection, settings, dry_run=dry_run, yes=yes
+        located(source, config, settings),
+        selection,
+        settings,
+        override_rules=override_rules,
+        dry_run=dry_run,
+        yes=yes,
     )

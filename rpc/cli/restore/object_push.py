@@ -27,7 +27,7 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, PackFile
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import ingest_bytes
-from quorepo.types import RefChange
+from quorepo.types import RefChange, RefUpdate
 
 _LEFT_TO_THE_API = (ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF)
 _TIMEOUT_S = 6 * 3600.0
@@ -94,7 +94,9 @@ class ObjectPush:
         objects = PackSet([*self._objects.packs, pack], object_format)
         carrier = RefChange(name=name, old_oid="", new_oid=blob.hex())
         self._push([carrier], objects, (*self._wants, blob), atomic=True)
-        self._client.refs.delete(self._plan.path, [name])
+        self._client.refs.update(
+            self._plan.path, [RefUpdate(name, "", None)], override_rules=self._plan.overrides_rules
+        )
 
     def _push(
         self,
@@ -108,6 +110,7 @@ class ObjectPush:
         # Without `agent`, the node accepts the ref names that it refuses from git.
         options = f"\0report-status object-format={objects.object_format.value}"
         options += f" restore-to={quote(self._final_path)}"
+        options += " override-rules" if self._plan.overrides_rules else ""
         options += " atomic" if atomic else ""
         request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
         negotiation = Negotiation(common=self._common)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import shlex
 from collections.abc import Iterator
 from functools import cached_property
 
@@ -27,6 +26,7 @@ from quorepo.storage.names import normalize_path
 from quorepo.types import Caller, RefChange, Rule
 
 ELSEWHERE = "give --as a path where this does not apply, or have an admin lift it and repeat"
+OVERRIDE = "as an admin of '/', repeat the command with --override-rules"
 _HEAD = b"HEAD"
 _MIRRORED_BY_DEFAULT = ("refs/heads/*", "refs/tags/*")
 _UNSEEN = (errors.PermissionDenied, errors.NotFound)
@@ -38,6 +38,7 @@ class Refusals:
 
     client: Client
     live: LiveAccess
+    override_rules: bool
     # The caller's name and groups. Empty while unknown, as a signed token's always are.
     _user: tuple[str, ...] = ()
     _rules: dict[str, list[Rule] | None] = dataclasses.field(default_factory=dict)
@@ -52,6 +53,11 @@ class Refusals:
         if plan.action == "none":
             return
 
+        if self.override_rules and not self._is_admin_of_all:
+            raise Failure(
+                "only an admin of '/' may override rules",
+                next_step="repeat the command as such an admin, or without --override-rules",
+            )
         self._check_role(plan)
         if plan.live:
             self._check_mirror(plan)
@@ -61,6 +67,8 @@ class Refusals:
             self._check_former_path(plan)
 
         rules = self._rules_over(plan)
+        if plan.live and self.override_rules:
+            plan.overrides_rules = any(has_trait(rule, Trait.PROTECTS) for rule in rules)
         for rule in rules:
             self._check_head(plan, rule)
             self._check_refs(plan, rule)
@@ -69,6 +77,11 @@ class Refusals:
     @cached_property
     def _caller(self) -> Caller:
         return self.client.access.caller()
+
+    @property
+    def _is_admin_of_all(self) -> bool:
+        """Whether the caller is an admin of `/`. Only those may list the grants on `/`."""
+        return self.live.roles_on("/") is not None
 
     def _role_on(self, path: str) -> Role | None:
         """Returns the caller's role; None if it has none, or its token is a signed one."""
@@ -88,7 +101,7 @@ class Refusals:
                 f"a restore to {plan.path!r} needs the role 'write' there",
                 next_step="repeat the command as an admin",
             )
-        if not self._user and self.live.roles_on("/") is None:
+        if not (self._user or self._is_admin_of_all):
             plan.cautions.append(f"not checked: whether this token may write to {plan.path!r}")
 
     def _check_former_path(self, plan: Plan) -> None:
@@ -160,6 +173,8 @@ class Refusals:
 
         if has_trait(rule, Trait.PROTECTS) and self._passes_protection(plan):
             unchecked = [name for name in unchecked if name not in fields_with(Trait.PROTECTS)]
+            if plan.live:
+                plan.notes.append(f"overrides {_name(rule)}")
         else:
             self._check_pushers(plan, rule, changes[0].name)
             unchecked += ["pushers"] * bool(rule.pushers and not self._user)
@@ -169,8 +184,7 @@ class Refusals:
             plan.cautions.append(f"not checked: {', '.join(unchecked)} of {_name(rule)}")
 
     def _passes_protection(self, plan: Plan) -> bool:
-        """Returns whether an admin of `/` makes a copy. Only those may list the grants on `/`."""
-        return plan.live is None and self.live.roles_on("/") is not None
+        return plan.overrides_rules if plan.live else self._is_admin_of_all
 
     def _bytes_after(self, plan: Plan) -> int:
         """Returns an upper estimate of the repository's size; 0 if the plan adds nothing."""
@@ -210,6 +224,8 @@ class Refusals:
             checks_commits = has_trait(rule, Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
             if former.detached_head and checks_commits:
                 raise _prohibited(plan, rule, _HEAD, "detaching")
+            if rule.protected_files:
+                plan.cautions.append(f"not checked: for HEAD, protected_files of {_name(rule)}")
 
     def _check_quotas(self, plan: Plan, rules: list[Rule]) -> None:
         quotas = [rule for rule in rules if has_trait(rule, Trait.QUOTA)]
@@ -252,14 +268,11 @@ def _prohibited(plan: Plan, rule: Rule, ref: bytes, what: str, who: str = "") ->
     """Words a refusal as the node does, with a way out that leaves the rule in place."""
     if ref == _HEAD and (plan.live is None or plan.former.detached_head):
         step = ELSEWHERE  # a copy needs the same change
+    elif ref == _HEAD:
+        branch = text(plan.former.head)
+        step = f"have one of them make {branch!r} the default branch, and repeat the command"
     elif plan.live:
-        separator = "-- " if plan.path.startswith("-") else ""
-        paths = shlex.join([plan.path, f"{plan.path}-replaced"])
-        step = (
-            f"as an admin of '/', run `quorepo repo rename {separator}{paths}` and repeat the "
-            "command, for a new repository without the old one's own grants and settings; "
-            'see "Restore under a rule" in docs/restore.md'
-        )
+        step = OVERRIDE
     else:
         step = "repeat the command as an admin of '/', or give --as a path outside the rule"
     return Failure(f"ref {text(ref)!r}: {what} prohibited by {_name(rule)}{who}", next_step=step)

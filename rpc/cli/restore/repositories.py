@@ -29,7 +29,7 @@ from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.kept_objects import check_kept_objects
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.live_repository import head_of
-from quorepo.rpc.cli.restore.refusals import ELSEWHERE, Refusals
+from quorepo.rpc.cli.restore.refusals import ELSEWHERE, OVERRIDE, Refusals
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
 from quorepo.rpc.cli.restore.restrictions import Restrictions
@@ -72,7 +72,13 @@ class _Item:
 
 
 def restore_repositories(
-    source: ArchiveOptions, selection: Selection, settings: Settings, *, dry_run: bool, yes: bool
+    source: ArchiveOptions,
+    selection: Selection,
+    settings: Settings,
+    *,
+    override_rules: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Restores repositories into a running cluster. A refused one does not stop the others."""
     at = selection.at if isinstance(selection.at, datetime) else None
@@ -96,7 +102,7 @@ def restore_repositories(
             raise Failure(f"{selection.path!r} was purged and cannot be restored")
 
         live = LiveAccess(client)
-        refusals = Refusals(client, live)
+        refusals = Refusals(client, live, override_rules)
         restrictions = Restrictions(
             live,
             selection.latest(archive, scratch, stack),
@@ -157,11 +163,24 @@ def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
                 item.restored = True
             except (QuorepoError, errors.ApiError) as error:
                 item.failure = _failure(error)
+                if _would_pass_with_override(item.plan, item.failure.message):
+                    item.failure = Failure(item.failure.message, next_step=OVERRIDE)
             if restorer.revision:
+                undo = "ref restore"
+                if item.plan.overrides_rules:  # they may refuse `ref restore` too
+                    undo = "restore --override-rules --repository"
                 path = shlex.quote(item.plan.path)
-                item.undo = f"quorepo ref restore {path} --at before:{restorer.revision}"
+                item.undo = f"quorepo {undo} {path} --at before:{restorer.revision}"
             if item.failure and item.failure.exit_code != EXIT_FAILED:
                 return
+
+
+def _would_pass_with_override(plan: Plan, cause: str) -> bool:
+    """Returns whether the node refused a rollback's refs by a protection, and not for a size."""
+    if plan.live is None or plan.overrides_rules or cause.startswith("ref 'HEAD'"):
+        return False
+    # The refusals for sizes and quotas have their numbers in parentheses.
+    return bool(re.search(r"(?<!\)) prohibited by rule ", cause))
 
 
 def _failure(error: QuorepoError | errors.ApiError) -> Failure:

@@ -48,6 +48,7 @@ class Plan:
     cautions: list[str] = dataclasses.field(default_factory=list)
     # The roles to grant on a new repository, by subject.
     restrictions: dict[str, str] = dataclasses.field(default_factory=dict)
+    overrides_rules: bool = False  # the rollback asks the node to pass the rules that protect refs
 
     def leave_out(self, subject: str, why: str) -> None:
         """Drops a restriction, and notes the reason."""

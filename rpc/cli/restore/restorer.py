@@ -2,7 +2,8 @@
 
 A new repository is restricted and filled under a temporary path, and then renamed. That path lies
 in the same folder, so the same grants, rules and callbacks check its content. Only the
-push of an admin of `/` is exempt there, from the rules that protect refs.
+push of an admin of `/` is exempt there, from the rules that protect refs. A rollback in place is
+exempt only if that admin asks for it.
 """
 
 from __future__ import annotations
@@ -176,7 +177,7 @@ class Restorer:
 
     def _set_refs(self, path: str, changes: Sequence[RefChange]) -> Revision:
         updates = [RefUpdate(one.name, one.new_oid, one.old_oid) for one in changes]
-        return self.client.refs.update(path, updates)[0]
+        return self.client.refs.update(path, updates, override_rules=self.plan.overrides_rules)[0]
 
     def _set_head(self, plan: Plan) -> None:
         if plan.live and plan.moves_head:

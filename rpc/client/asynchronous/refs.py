@@ -134,12 +134,14 @@ class Refs:
         updates: Sequence[RefUpdate],
         *,
         allow_partial: bool = False,
+        override_rules: bool = False,
         request_id: str | None = None,
     ) -> tuple[Revision, tuple[RefUpdateResult, ...]]:
         """Creates, moves and deletes refs to objects that the repository has, in one transaction.
 
         Args:
             allow_partial: each ref by itself; look at the results.
+            override_rules: passes the rules that protect refs; only for an admin of `/`.
 
         Raises:
             ReferenceMismatch, NameConflict: and nothing was changed.
@@ -149,6 +151,7 @@ class Refs:
             repository=repository,
             updates=[codecs.ref_update(update) for update in updates],
             allow_partial=allow_partial,
+            override_rules=override_rules,
         )
         answer: pb.UpdateRefsResponse = await self._calls.unary(request)
         results = tuple(codecs.ref_update_result(result) for result in answer.results)

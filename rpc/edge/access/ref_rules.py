@@ -163,18 +163,21 @@ def rules_for(
     *,
     is_import: bool = False,
     claims_restore: bool = False,
+    overrides_rules: bool = False,
 ) -> tuple[RefRule, ...]:
     """Returns the rules for this caller, by what this node knows now.
 
-    `claims_restore`: a push says that it restores a copy. If its caller may do that, the stored
-    rules keep only their sizes.
+    The stored rules keep only their sizes for an admin of `/` whose push says that it restores a
+    copy (`claims_restore`), or whose request asks for that (`overrides_rules`).
     """
     if not directory.is_in_use:
         return tuple(_of_token(identity, resource))
     names = pusher_names(directory, caller_name(identity))
     editor_names = () if _is_delegated(identity) else names
     stored = directory.remembered(_stored, directory, names, editor_names, resource)
-    if claims_restore and may_restore_copy(directory, identity, resource.path):
+    if (overrides_rules and may(directory, identity, "admin")) or (
+        claims_restore and may_restore_copy(directory, identity, resource.path)
+    ):
         stored = [_without_protection(rule) for rule in stored]
     # Only writers can list rules, and readers see the errors of mirrors and imports.
     if not all(rule.may_push and rule.may_edit for rule in stored) and (

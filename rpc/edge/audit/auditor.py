@@ -34,6 +34,7 @@ from quorepo.storage.processes.logs import request_text
 
 _TEXT_CHARACTERS_MAX = 300
 _ACTIONS = {"git-upload-pack": "fetch", "git-receive-pack": "push", "git-upload-archive": "archive"}
+_WITHOUT_EFFECT = ("refused", "not_applied")
 _NO_REPOSITORY = {"": ""}
 
 
@@ -155,6 +156,10 @@ class AuditedRequest(RequestContext):
             target = self._path_of(change)
             self._read(source, self.used[source], detail=f"to {target}", other_path=target)
             self._read(*self._auditor.resource(target), detail=f"from {source}", other_path=source)
+
+        # Nor does the history show that a change was exempt from the rules.
+        if change.details.get("override_rules") and change.outcome not in _WITHOUT_EFFECT:
+            self._read(*self._auditor.resource(self._path_of(change)), detail="overrode the rules")
 
         # The parts of a batch are recorded one by one.
         if change.outcome in ("refused", "partial") and not change.has_parts:

@@ -218,6 +218,7 @@ class Gate:
             resource,
             is_import=is_import,
             claims_restore=proposal.verified.target.claims_restore,
+            overrides_rules=proposal.verified.target.overrides_rules,
         )
         if proposal.verified.is_unreviewed:
             rules = tuple(map(for_unreviewed, rules))

@@ -56,6 +56,7 @@ class Target:
     object_format: ObjectFormat
     transfer: Transfer | None = None  # the restrictions that a new repository keeps
     claims_restore: bool = False  # the push says that `quorepo restore` sends it; see `rules_for`
+    overrides_rules: bool = False  # the request asks to pass protections; see `rules_for`
 
     @property
     def prune_epoch(self) -> int:

@@ -60,6 +60,7 @@ class PushCapabilities:
     push_options: bool = False
     agent: str = ""
     restore_to: str = ""  # our own: `quorepo restore` names the repository's final path
+    override_rules: bool = False  # our own, as in UpdateRefsRequest
 
 
 @dataclass(frozen=True)
@@ -374,6 +375,7 @@ def _parse_capabilities(features: bytes) -> PushCapabilities:
         push_options=b"push-options" in words,
         agent=agent,
         restore_to=restore_to,
+        override_rules=b"override-rules" in words,
     )
 
 

@@ -30,7 +30,7 @@ from quorepo.v1 import (
 _RECORDED_FIELDS = {
     "past_open": "past_open",
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
-    "separate": "separate",
+    **{name: name for name in ("separate", "override_rules")},
     **{name: name for name in ("webhook", "delivery")},
     **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
     "node": "member",

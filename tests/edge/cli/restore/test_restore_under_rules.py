@@ -1,15 +1,19 @@
 """A plan knows what rules and grants refuse, and an admin of `/` copies protected refs."""
 
 import json
-import re
 import shlex
 
 import pytest
 from support.access import add_user, git_request, mint
 from support.raw_http import CAPABILITIES, ZERO, commands
 from support.repositories.packing import git_bytes
+from support.waiting import eventually
+
+from quorepo import Client, errors
+from quorepo.types import RefUpdate
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
+OVERRIDE = "--override-rules"
 
 
 @pytest.fixture
@@ -22,6 +26,13 @@ def oids(site, work, app):
     made = [work.commit("change", {"ci.yml": str(number)}) for number in range(2)]
     site.push(work, app)
     return made
+
+
+def drop(site, app, oid):
+    site.moment()
+    site.client.repositories.create(f"{app}-tick")  # the grace is measured in log time
+    site.client.repositories.prune(app, grace_s=0)
+    assert not site.has(app, oid)
 
 
 def dry_run(site, app, at, *options, code=1, **environment):
@@ -133,17 +144,67 @@ def test_a_rollback_that_is_a_fast_forward_passes_no_force(site, path, app, oids
     assert site.restore(app, at)["restored"]
 
 
-def test_a_protected_repository_is_replaced_as_the_refusal_advises(site, work, path, app, oids):
-    at, then = site.moment(), site.picture(app)
-    work.commit("bad")
-    site.push(work, app)
-    site.client.rules.set(f"{path}/", "main", no_force=True, pushers=["@maintainers"])
+@pytest.mark.parametrize("prune", [False, True])
+def test_an_admin_of_all_overrides_the_rules_to_roll_back(site, work, path, app, oids, prune):
+    at, then, new = site.moment(), site.picture(app), f"{path}/new"
+    key = site.client.repositories.rename(app, new).repository_id
+    site.set(new, MAIN, oids[0])
+    site.set(new, "refs/heads/junk", oids[0])
+    bad = site.picture(new)
+    if prune:  # so the rollback needs a push
+        drop(site, new, oids[1])
+    site.client.rules.set(f"{path}/", "*", no_force=True, pushers=["@maintainers"])
+    options = app, at, "--as", new
 
-    advised = re.search("`quorepo (.*?)`", site.refusal(app, at))[1]
-    assert site.run(*shlex.split(advised)).exit_code == 0
-    site.restore(app, at)
+    assert "repeat the command with --override-rules" in site.refusal(*options)
+    assert f"overrides rule '*' on '{path}/'" in dry_run(site, *options, OVERRIDE, code=0)
+    undo = site.restore(*options, OVERRIDE)["undo"]
 
-    assert site.picture(app) == then
+    assert site.picture(new) == then
+    assert site.client.repositories.get(new).repository_id == key
+    eventually(
+        lambda: "overrode the rules" in site.run("audit", "--path", new, "-o", "json").stdout
+    )
+    with pytest.raises(errors.PermissionDenied, match="prohibited by rule"):
+        site.set(new, MAIN, oids[0])
+
+    site.moment()
+    site.command(*shlex.split(undo)[2:], "--yes")
+    assert site.picture(new) == bad
+
+
+def test_nobody_else_overrides_rules(site, path, app, oids):
+    at, owner = site.moment(), add_user(site.api, "admin", f"{path}/").token
+    site.set(app, MAIN, oids[0])
+    site.client.rules.set(app, "main", pushers=["@maintainers"])
+    refusal, address = "only an admin of '/' may", site.api.under_test.edge.config.listen.grpc
+    body = commands(f"{oids[0]} {ZERO} {MAIN}", capabilities=f"{CAPABILITIES} override-rules")
+
+    for token in (owner, mint(site.api, f"{path}/", add_user(site.api, "admin").token, write=True)):
+        assert refusal in dry_run(site, app, at, OVERRIDE, QUOREPO_TOKEN=token)
+        with (
+            Client(address, token=token) as client,
+            pytest.raises(errors.PermissionDenied, match=refusal),
+        ):
+            client.refs.update(app, [RefUpdate(MAIN, oids[1], None)], override_rules=True)
+        answer = git_request(site.api, token, f"/{app}.git/git-receive-pack", body)
+        assert refusal in str(answer.report())
+
+
+def test_the_node_refusal_names_the_option_only_where_it_helps(site, app, oids):
+    at = site.moment()
+    site.set(app, MAIN, oids[0])
+    drop(site, app, oids[1])
+    site.client.rules.set(app, "main", protected_files=["/ci.yml"], max_push_bytes=10)
+
+    for options in ((), (OVERRIDE,)):
+        told = site.refusal(app, at, *options)
+        assert "prohibited by rule" in told
+        assert OVERRIDE not in told
+
+    site.client.rules.set(app, "main", protected_files=["/ci.yml"], replace=True)
+    assert OVERRIDE in site.refusal(app, at)
+    assert site.restore(app, at, OVERRIDE)["restored"]
 
 
 def test_a_dry_run_counts_its_copies_against_a_quota(site, path, app):

@@ -259,6 +259,8 @@ class RefUpdates:
             made = parse_request_id(message.request_id or new_request_uuid().bytes)
             request_id = str(made)
             await self._guard.authorize("write", message.repository)
+            if message.override_rules:
+                self._guard.require_override(identity)
             self._check_size(message)
             self._visible_refs.check_not_hidden(
                 identity, [update.name for update in message.updates]
@@ -340,7 +342,8 @@ class RefUpdates:
             await self._reads.states.in_thread(lambda: _check_objects(seen, changes, withheld))
             return Verified(target)
 
-        target = Target(view.path, view, view.object_format)
+        overrides_rules = request.message.override_rules
+        target = Target(view.path, view, view.object_format, overrides_rules=overrides_rules)
         result = await self._transactions.commit(
             await verify(target) if view.row.forked_from else Verified(target),
             changes,
