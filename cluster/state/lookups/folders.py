@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.restrictions import all_grants_on
 from quorepo.cluster.state.machine.lookups.access import GrantRow, PolicyRow, policies_with_paths
 from quorepo.cluster.state.machine.lookups.folder_moves import folder_range
+from quorepo.cluster.state.machine.schema.paths import is_temporary
 
 
 def folder_grants(directory: Connection, folder: str) -> list[GrantRow]:
@@ -29,10 +31,14 @@ def repository_policies(
 
 
 def first_undeletable(storage: Connection, folder: str, now_ms: int) -> str:
-    """Returns the path of a repository that was deleted in a folder and can be undeleted, or ""."""
-    row = storage.execute(
+    """Returns the path of a repository that was deleted in a folder and can be undeleted, or "".
+
+    The unfinished copy of a refused restore does not count, because nobody misses it.
+    """
+    rows = storage.execute(
         "SELECT deleted_path FROM repositories WHERE deleted_path >= ? AND deleted_path < ?"
-        " AND purge_ms > ? ORDER BY deleted_path LIMIT 1",
+        " AND purge_ms > ? ORDER BY deleted_path",
         (*folder_range(folder), now_ms),
-    ).fetchone()
-    return str(row[0]) if row else ""
+    )
+    with closing(rows):
+        return next((path for (path,) in rows if not is_temporary(path)), "")

@@ -339,6 +339,13 @@ def test_deleted_repository_keeps_its_protection(api, client, old, new):
     assert not can_fetch(api, f"{old}app", user.token)
 
 
+def test_deleted_copy_of_a_refused_restore_is_no_loss(client, old, new):
+    unfinished = f"{old}.restoring-{'a' * 12}-{'b' * 12}"
+    client.repositories.create(unfinished)
+    client.repositories.delete(unfinished)
+    assert not client.repositories.rename(old, new).warnings
+
+
 def test_webhook_whose_owner_would_be_no_admin_needs_an_option(api, client, endpoint, old, new):
     with as_user(endpoint, add_user(api, "admin", old)) as owner:
         hook = owner.webhooks.add(f"{old}sub/", UNCALLED, secret=SECRET)
