@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
+from sqlite3 import Connection
 
 from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
@@ -54,27 +55,34 @@ class ArchivedRepository:
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
-    def access_left_behind(self, new_path: str, kept: Mapping[str, str]) -> list[str]:
+    def access_left_behind(
+        self, new_path: str, kept: Mapping[str, str], moved: Mapping[str, Container[str]]
+    ) -> list[str]:
         """Lists the repository's grants, rules and callbacks that would not cover `new_path`,
-        except the roles that are `kept`."""
+        except the roles that are `kept`, and by folder those that have `moved` there."""
         state, own = self.directory.state, self.row.repository_id
-        if not has_format(state, ACCESS_FORMAT):
-            return []
-        query = (
-            "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
-            " AND role != 'none'"  # `Restrictions` has those
-            " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
-            " AND kind != :creator"
-        )
         granted = {f"grant {role} for {subject}" for subject, role in kept.items()}
         return [
             f"{what} on {self.path if scope == own else scope}"
             for scope in sorted(
                 set(Resource(self.path, own).scopes) - set(Resource(new_path).scopes)
             )
-            for (what,) in state.execute(query, {"scope": scope, "creator": CREATOR})
-            if what not in granted
+            for what in describe_access(state, scope)
+            if what not in granted and what not in moved.get(scope, ())
         ]
+
+
+def describe_access(directory: Connection, scope: str) -> list[str]:
+    """Names the grants, rules and callbacks that are set on one folder or repository id."""
+    if not has_format(directory, ACCESS_FORMAT):
+        return []
+    query = (
+        "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
+        " AND role != 'none'"  # `Restrictions` has those
+        " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
+        " AND kind != :creator"
+    )
+    return [what for (what,) in directory.execute(query, {"scope": scope, "creator": CREATOR})]
 
 
 @dataclasses.dataclass(slots=True)

@@ -25,7 +25,7 @@ from quorepo.cluster.backup.restore.archived_access import (
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
 from quorepo.cluster.state.role_changes import Gain, Place, gains
-from quorepo.rpc.cli.restore.archived_state import ArchivedState
+from quorepo.rpc.cli.restore.archived_state import ArchivedState, describe_access
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.storage.errors import Rejected, Unavailable
@@ -103,14 +103,15 @@ class Restrictions:
 
     def _add_notes(self, plan: Plan, original: _Original, opened: list[Gain]) -> None:
         """Notes the grants and rules that the copy lacks, and the gains that stay unrestricted."""
-        lost = plan.former.access_left_behind(plan.path, plan.restrictions)
+        lost = plan.former.access_left_behind(plan.path, plan.restrictions, _moved(plan, original))
         lost += self._later_rules(plan, original.state, original.path, is_live=original.is_live)
         plan.notes[:0] = [f"not restored: {one}" for one in lost]
 
-        if original.is_live and plan.path == plan.former.path:
-            plan.cautions.append(
+        # No caution, so that a restore with --yes tells it too.
+        if original.is_live and original.path != plan.former.path:
+            plan.notes.append(
                 f"the original is now at {original.path!r}; to roll it back instead, give "
-                f"--repository {shlex.quote(plan.path)} --as {shlex.quote(original.path)}"
+                f"--repository {shlex.quote(plan.former.path)} --as {shlex.quote(original.path)}"
             )
 
         chosen = [gain for gain in opened if gain.subject not in plan.restrictions]
@@ -184,6 +185,15 @@ class Restrictions:
             plan.notes.append(f"later grants of none may be missing, and later moves: {fault}")
         if not isinstance(end, str):
             yield end.state
+
+
+def _moved(plan: Plan, original: _Original) -> dict[str, set[str]]:
+    """Returns, by folder that the original has left, the settings that it has from its new folders
+    instead, and that cover the copy too. A folder's move takes its settings along."""
+    then, now = set(folders_above(plan.former.path)), set(folders_above(original.path))
+    shared = (now - then).intersection(folders_above(plan.path))
+    settings = {what for folder in shared for what in describe_access(original.state, folder)}
+    return dict.fromkeys(then - now, settings)
 
 
 def _gains(original: _Original, target: Place, around: list[GrantRow]) -> list[Gain]:

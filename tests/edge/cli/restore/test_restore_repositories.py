@@ -215,6 +215,8 @@ def test_a_renamed_repository_is_rolled_back_as_advised(site, path, app, oids):
 
     planned = site.command("--repository", app, "--at", at, "--dry-run").stdout
     assert f"the original is now at '{new}'" in planned
+    for told in planned, site.command("--repository", app, "--at", at, code=5).stderr:
+        assert f"'{app}' is a former path of '{new}'" in told
     advised = re.search(r"next: give (.*) to roll back", site.refusal(new, at))[1]
     site.command(*shlex.split(advised), "--at", at, "--yes")
 
@@ -229,6 +231,23 @@ def test_a_renamed_folder_is_rolled_back(site, path, app, oids):
     rewind(site, new, oids, prune=False)
     site.command("--below", path, "--as", f"{path}-new", "--at", at, "--yes")
     assert site.picture(new) == then
+
+
+def test_a_plan_for_a_moved_folder_tells_where_a_renamed_repository_is(site, path, app, oids):
+    site.client.rules.set(f"{path}/", "main", no_delete=True)
+    site.client.rules.set(f"{path}/", "gone", no_delete=True)
+    at, then, moved = site.moment(), site.picture(app), f"{path}-new"
+    site.client.rules.remove(f"{path}/", "gone")
+    site.client.repositories.rename(app, f"{app}2")
+    site.client.repositories.rename(f"{path}/", f"{moved}/")
+    rewind(site, f"{moved}/app2", oids, prune=False)
+
+    told = site.command("--below", path, "--as", moved, "--at", at, "--dry-run").stdout
+
+    assert re.findall(r"not restored: rule (\w+)", told) == ["gone"]
+    advised = re.search("to roll it back instead, give (.*)", told)[1]
+    site.command(*shlex.split(advised), "--at", at, "--yes")
+    assert site.picture(f"{moved}/app2") == then
 
 
 def test_a_rollback_that_fits_no_request_is_told_to_make_a_copy(site, app, oids, monkeypatch):
