@@ -101,7 +101,7 @@ CLIENTS = (
     ),
     Client(
         "jgit", _jgit,
-        "refs/heads/main: REJECTED_NONFASTFORWARD", _NO_SUCH, "Authentication is required",
+        "refs/heads/main: REJECTED_NONFASTFORWARD", "not found", "Authentication is required",
     ),
     Client(
         "libgit2", _python("libgit2.py"),
