@@ -297,18 +297,20 @@ def list_(
 
 def _print_listing(documents: list[dict[str, Any]]) -> None:
     keys = ["path", "revision", "ref_count", "pack_count", "head", "create_time"]
-    titles = ["path", "revision", "refs", "packs", "head", "created"]
-    if any("expire_time" in document for document in documents):
-        keys, titles = [*keys, "expire_time"], [*titles, "expires"]
+    titles = ["path", "revision", "refs", "packs", "head", "created", "pushed", "size"]
     rows = [
         [
-            *(document.get(key, "never") for key in keys),
+            *(document[key] for key in keys),
             document["push_time"] or "-",
             size_text(document["pack_bytes"] + document["lfs_bytes"]),
         ]
         for document in documents
     ]
-    print_table("", [*titles, "pushed", "size"], rows)
+    if any("expire_time" in document for document in documents):
+        titles.append("expires")
+        for row, document in zip(rows, documents, strict=True):
+            row.append(document.get("expire_time", "never"))
+    print_table("", titles, rows)
 
 
 @command.command("info", cls=ReadCommand)
