@@ -230,6 +230,7 @@ class EdgeMetrics:
             "The 401 that asks git for its credential does not count.",
             "reason",
         )
+        self.errors.labels("UNAUTHENTICATED")  # or `rate` would miss the first refused token
 
         self.cancelled_calls = self._counter(
             "quorepo_grpc_calls_cancelled",
