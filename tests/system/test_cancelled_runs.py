@@ -130,6 +130,9 @@ def ci_with(folder, rules, script=".ci/run"):
     (folder / "tests/support").mkdir(parents=True)
     for name in ("support/leave_nothing.py", "support/suites.py", "suites.toml"):
         shutil.copy2(ROOT / "tests" / name, folder / "tests" / name)
+    (folder / "deploy").mkdir()
+    for name in ("deploy/find_python.sh", ".python-version"):
+        shutil.copy2(ROOT / name, folder / name)
     targets = [*CI_STEPS, "promtool", "seaweedfs", "browser", "kubernetes", "actionlint", "guest"]
     targets.append("build/newest/venv/.installed")
     (folder / "Makefile").write_text(f"{' '.join(targets)}:\n{rules}\n")
