@@ -103,6 +103,9 @@ class NotFound(Rejected):
     reason = "NOT_FOUND"
 
 
+RENAMED_TO = "renamed_to"  # in the metadata of a RepositoryNotFound: the present path
+
+
 class RepositoryNotFound(NotFound):
     """Raised when no repository has the requested path."""
 

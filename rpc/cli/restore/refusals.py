@@ -17,10 +17,10 @@ from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.output import text
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
-from quorepo.rpc.edge.access.former_paths import RENAMED_TO
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.rule_fields import Trait, fields_with, has_trait
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Role
+from quorepo.storage.errors import RENAMED_TO
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.types import Caller, RefChange, Rule

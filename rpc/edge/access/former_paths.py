@@ -14,10 +14,9 @@ from urllib.parse import quote
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.storage.errors import RepositoryNotFound, Unavailable
+from quorepo.storage.errors import RENAMED_TO, RepositoryNotFound, Unavailable
 from quorepo.storage.names import AT
 
-RENAMED_TO = "renamed_to"  # in an error's metadata
 UrlOf = Callable[[str], str]  # returns a path's URL, in the client's protocol
 
 _SPECIAL = re.compile(r"[.^$*+?()[{|\\]")  # in POSIX's extended regular expressions

@@ -18,7 +18,6 @@ from aiohttp import web
 
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.cookies import Cookies
-from quorepo.rpc.edge.access.former_paths import RENAMED_TO
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins, no_credential
@@ -41,6 +40,7 @@ from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.urls import Urls, kept_prefix
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.storage.errors import (
+    RENAMED_TO,
     InvalidArgument,
     NotFound,
     QuorepoError,
