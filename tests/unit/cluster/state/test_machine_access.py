@@ -68,7 +68,7 @@ def test_the_format_stays_until_a_change_of_access_is_committed(directory):
 
 def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory):
     kinds = {change.WhichOneof("kind") for change in EVERY_KIND}
-    assert kinds == set(ChangeAccess.DESCRIPTOR.fields_by_name)
+    assert kinds == {field.name for field in ChangeAccess.DESCRIPTOR.oneofs_by_name["kind"].fields}
     tables = "SELECT name FROM sqlite_schema WHERE type = 'table'"
     old = set(directory.connection.execute(tables))
     for change in EVERY_KIND:

@@ -56,6 +56,11 @@ class Sample:
             with store._transaction():
                 migrate(store._connection, NEWEST_FORMAT)
                 add_rows(store._connection, range(5 * version - 5, 5 * version))
+                # Not in `add_rows`, whose rows have a pinned hash.
+                store._connection.execute(
+                    "UPDATE access_history SET action = 'token add'"
+                    " WHERE log_index = (SELECT min(log_index) FROM access_history)"
+                )
                 store._sums.finish_batch(store.applied_index)
             push = transaction(
                 *[update(t, version, version - 1) for t in TAGS], packs=[pack(version)]

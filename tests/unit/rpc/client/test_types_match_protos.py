@@ -92,6 +92,7 @@ TOLD_AS = {
     "FileChange": {"patch_left_out": "left_out", "patch": None},  # in FilePatch
     "FilePatch": {field.name: "change" for field in dataclasses.fields(types.FileChange)},
     "ForkedRepository": {"minted": None},  # the second result of `fork_with_token`
+    "RefTransaction": {"override_rules": None},  # only `refs.update` has it, for a restore
     "RefTransactionOutcome": {"response": "results"},
     "RefUpdate": {"expected_old_oid": "expected_oid", "any_old": "expected_oid"},
     "RefUpdateResult": {"actual_old_oid": "actual_oid"},
