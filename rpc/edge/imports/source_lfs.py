@@ -44,6 +44,7 @@ from quorepo.rpc.edge.imports.source_messages import (
     ProgressReport,
     Terms,
     TransferLfs,
+    api_url,
 )
 
 TYPE = "application/vnd.git-lfs+json"
@@ -460,11 +461,6 @@ def _is_home(terms: Terms, link: _Link) -> bool:
 
 def _is_below_api(terms: Terms, link: _Link) -> bool:
     return link.href.startswith(f"{api_url(terms.url)}/")
-
-
-def api_url(url: str) -> str:
-    """Returns the URL of a repository's LFS API, as git-lfs derives it."""
-    return url.rstrip("/").removesuffix(".git") + ".git/info/lfs"
 
 
 def batch_url(url: str) -> str:

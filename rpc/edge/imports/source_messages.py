@@ -180,3 +180,8 @@ class FailureReport(Struct, tag=True):
 
 
 AnyReport = ProgressReport | ResultReport | FailureReport
+
+
+def api_url(url: str) -> str:
+    """Returns the URL of a repository's LFS API, as git-lfs derives it."""
+    return url.rstrip("/").removesuffix(".git") + ".git/info/lfs"

@@ -13,8 +13,12 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from quorepo.rpc.edge.imports.fetching import Ask, SourceFailed, no_progress
-from quorepo.rpc.edge.imports.source_lfs import api_url
-from quorepo.rpc.edge.imports.source_messages import FindLackedLfs, LocalLfsFile, TransferLfs
+from quorepo.rpc.edge.imports.source_messages import (
+    FindLackedLfs,
+    LocalLfsFile,
+    TransferLfs,
+    api_url,
+)
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.mirrors.records import UNCOUNTED, MirrorOutcome
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
