@@ -3,32 +3,21 @@
 from __future__ import annotations
 
 import html
-import re
 
 from quorepo.storage.markup.invisible import replace_invisible
+from quorepo.storage.markup.right_to_left import isolate_sentences
 
 HTML_LENGTH_MAX = 4_000_000  # of one file; a short text can make a long page
-
-# The blocks that Unicode reserves for right-to-left scripts, with their digits and punctuation.
-_RIGHT_TO_LEFT = (
-    r"\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc\U00010800-\U00010fff\U0001e800-\U0001efff"
-)
-_WORD = rf"[{_RIGHT_TO_LEFT}][{_RIGHT_TO_LEFT}\u0300-\u036f\u200c\u200d]*"
-_PHRASE = re.compile(rf"{_WORD}(?: {_WORD})*")
 
 
 def code_html(text: str) -> str:
     """Escapes code, and shows the numbers of the characters that a browser would hide or obey."""
-    return ordered_html(marked_html(html.escape(text, quote=False)))
+    return isolate_sentences(token_html(text))
 
 
-def ordered_html(escaped: str) -> str:
-    """Isolates each right-to-left phrase of escaped text, whose tags must be ASCII.
-
-    A browser would also reverse the numbers and punctuation between two phrases, such as the items
-    of a list (Unicode's annex 9).
-    """
-    return escaped if escaped.isascii() else _PHRASE.sub(r"<bdi>\g<0></bdi>", escaped)
+def token_html(text: str) -> str:
+    """Escapes a part of a line as `code_html` does, but isolates no right-to-left text."""
+    return marked_html(html.escape(text, quote=False))
 
 
 def marked_html(escaped: str) -> str:

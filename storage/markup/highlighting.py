@@ -12,7 +12,8 @@ from pygments.lexers import find_lexer_class_by_name, find_lexer_class_for_filen
 from pygments.token import Token
 from pygments.util import ClassNotFound
 
-from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.escaping import code_html, token_html
+from quorepo.storage.markup.right_to_left import isolate_sentences
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 CLASSES = {
@@ -96,11 +97,12 @@ def _lines(lexer: Lexer, lines: list[str], count: int) -> list[str]:
     pieces, seen = [], []
     for name, tokens in itertools.groupby(lexer.get_tokens(text), lambda t: _class_of(t[0])):
         seen.append(value := "".join(token[1] for token in tokens))
-        escaped = code_html(value)
+        escaped = token_html(value)
         if name:
             parts = escaped.split("\n")
             escaped = "\n".join(part and f'<span class="{name}">{part}</span>' for part in parts)
         pieces.append(escaped)
         if (count := count - value.count("\n")) <= 0:
-            return "".join(pieces).split("\n")[:-1] if text.startswith("".join(seen)) else []
+            is_unchanged = text.startswith("".join(seen))
+            return isolate_sentences("".join(pieces)).split("\n")[:-1] if is_unchanged else []
     return []

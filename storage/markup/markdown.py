@@ -12,10 +12,11 @@ import nh3
 import yaml
 
 from quorepo.storage.markup.cmark_process import unsafe_html
-from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, ordered_html, spelled_text
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, spelled_text
 from quorepo.storage.markup.highlighting import CLASSES, highlight_fence
 from quorepo.storage.markup.links import ID_PREFIX, Links, anchor_name
 from quorepo.storage.markup.rewriting import ALERTS, HEADINGS, TAGS, THEMES, rewritten
+from quorepo.storage.markup.right_to_left import isolate_sentences
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 _ATTRIBUTES = {
@@ -85,13 +86,13 @@ def _highlighted(fence: re.Match[str], budget: CpuBudget) -> str:
     language = re.split(r"[,{]", fence[1] or "")[0].lower()
     code = highlight_fence(language, html.unescape(fence[2]), budget)
     # `_ordered` puts these back. Until then they would part a joiner from the letter that needs it.
-    code = re.sub("</?bdi>", "", code)
+    code = re.sub("</?bdi[^>]*>", "", code)
     end = "\n" if fence[2].endswith("\n") else ""  # or a last empty line would not show
     return f"<pre><code>{code}{end}</code></pre>"
 
 
 def _ordered(code: re.Match[str]) -> str:
-    return _TEXT.sub(lambda between: ordered_html(between[0]), code[0])
+    return _TEXT.sub(lambda between: isolate_sentences(between[0]), code[0])
 
 
 def _sanitised(rendered: str, links: Links, anchors: set[str]) -> str:

@@ -9,7 +9,8 @@ from markupsafe import Markup, escape
 
 from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.web.changed_words import with_mark
-from quorepo.storage.markup.escaping import ordered_html, spelled_text
+from quorepo.storage.markup.escaping import spelled_text
+from quorepo.storage.markup.right_to_left import isolate_phrases, isolate_sentences
 
 _SHORT_ID = 8
 _AGES = (
@@ -33,13 +34,14 @@ def lines(value: bytes | str) -> str:
 
 def name(value: bytes | str) -> Markup:
     """Renders a path or a ref as `text` does, with its parts in order. It is not for attributes."""
-    return Markup(ordered_html(str(escape(text(value)))))  # noqa: S704  it is escaped
+    return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
 
 
 def found_line(before: str, match: str, after: str) -> Markup:
     """Renders a line of code as `lines` does, with its parts in order and the match marked."""
     parts = [str(escape(lines(part))) for part in (before, match, after)]
-    html = with_mark(ordered_html("".join(parts)), len(parts[0]), len(parts[0]) + len(parts[1]))
+    start = len(parts[0])
+    html = with_mark(isolate_sentences("".join(parts)), start, start + len(parts[1]))
     return Markup(html)  # noqa: S704  it is escaped
 
 
