@@ -227,7 +227,7 @@ class EdgeMetrics:
         self.errors = self._counter(
             "quorepo_edge_errors",
             "Errors returned to clients, by the reason in the error tree (storage/errors.py). "
-            "The 401 that asks git for its credential does not count.",
+            "Asking git or a visitor of the pages for a credential does not count.",
             "reason",
         )
         self.errors.labels("UNAUTHENTICATED")  # or `rate` would miss the first refused token

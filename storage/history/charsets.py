@@ -32,8 +32,8 @@ def readable_charset(content: bytes) -> str | None:
 
     This is more lenient than git, for which one NUL is enough. Text may have a few, or be UTF-16.
     """
-    if not is_binary(content):
-        return "utf-8"
+    if not is_binary(content):  # a line of Chinese in UTF-16 may have no NUL
+        return (_marked_charset(content) and charset_of(content, is_whole=True)) or "utf-8"
 
     start = content[:_SAMPLE_BYTES]
     marked = _marked_charset(start)

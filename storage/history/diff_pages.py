@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator
 
 from msgspec import Struct
 
-from quorepo.storage.history.changed_paths import Change, changed_paths
+from quorepo.storage.history.changed_paths import Change, Side, changed_paths
 from quorepo.storage.history.charsets import as_utf8, readable_charset
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree, is_folder
+from quorepo.storage.history.long_lines import counterparts, shortened
 from quorepo.storage.history.patches import FilePatch, content_of, file_patch, patch_as_text
 from quorepo.storage.history.renames import RenameOptions, find_renames
+from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 
-_LINE_BYTES_MAX = 2000
 _LISTED_MAX = 3000
 _LISTED_BYTES_MAX = 1024 * 1024  # of the listed paths
 _BYTES_PER_LINE = 100  # a longer line counts as several lines
@@ -24,6 +26,13 @@ _HUNK = re.compile(rb"@@ -(\d+)\S* \+(\d+)")
 # (sign, number in the old file, number in the new file, text). The sign is " ", "+", "-", "@" for
 # the head of a hunk, or "\\" for git's remark on a missing line end. A missing number is 0.
 Line = tuple[str, int, int, bytes]
+
+
+class Content(Struct):
+    """The size of one version of a file. For an LFS pointer it describes the LFS file."""
+
+    size: int
+    lfs_oid: bytes = b""
 
 
 class FileDiff(Struct):
@@ -39,7 +48,8 @@ class FileDiff(Struct):
     is_cut: bool = False  # more lines follow
     has_cut_lines: bool = False
     in_commit: bytes = b""  # the blob that the commit `new` has at this path; a merge's may differ
-    charsets: list[str] = []  # of each side, if the lines are from a file that is binary for git
+    charsets: list[str] = []  # of each side, if the lines are from a decoded or binary file
+    contents: tuple[Content | None, Content | None] = (None, None)  # of changed regular files
 
 
 class DiffPage(Struct):
@@ -51,6 +61,7 @@ class DiffPage(Struct):
     files: list[FileDiff]
     count: int
     later: list[Change] = []
+    skips_renames: bool = False  # there were too many files to search for edited renames
 
 
 class PageOfDiff(Query[DiffPage]):
@@ -65,6 +76,7 @@ class PageOfDiff(Query[DiffPage]):
     files_max: int
     lines_max: int
     file_lines_max: int
+    line_bytes_max: int
     diff_file_bytes_max: int
     context_lines: int
     ignores_space: bool  # as `git diff -w`
@@ -79,7 +91,7 @@ class PageOfDiff(Query[DiffPage]):
         changes = changed_paths(history, old, self.merged.oid if self.merged else new)
         bytes_max = self.diff_file_bytes_max
         options = RenameOptions(pairs_max=_RENAME_PAIRS_MAX, blob_bytes_max=bytes_max)
-        changes, _ = find_renames(history, changes, options)
+        changes, skips_renames = find_renames(history, changes, options)
         files, left = [], self.lines_max
         for number in range(self.start, min(len(changes), self.start + self.files_max)):
             if left <= 0:
@@ -90,22 +102,24 @@ class PageOfDiff(Query[DiffPage]):
                 number, change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
             )
             file.charsets = charsets
+            if not (change.old and change.new and change.old.oid == change.new.oid):
+                file.contents = _content(history, change.old), _content(history, change.new)
             entry = history.entry(new, change.path.split(b"/"))
             file.in_commit = entry[1] if change.new and entry and not is_folder(entry[0]) else b""
-            used = _fill(file, patch.text or b"", self.file_lines_max)
+            used = _fill(file, patch.text or b"", self.file_lines_max, self.line_bytes_max)
             history.spend(used // 10)
             left -= used
             files.append(file)
 
         later = changes[self.start + len(files) : _LISTED_MAX] if self.lists_later else []
-        return DiffPage(files, len(changes), list(_listed(later)))
+        return DiffPage(files, len(changes), list(_listed(later)), skips_renames)
 
     def _patch(self, history: History, change: Change) -> tuple[FilePatch, list[str]]:
         """Returns a file's patch, and the value of `FileDiff.charsets`."""
         limits = self.context_lines, self.diff_file_bytes_max
         ignores_space = self.ignores_space
         patch = file_patch(history, change, *limits, with_text=True, ignores_space=ignores_space)
-        if not patch.is_binary:
+        if not patch.is_binary and (self.forces_text or not _may_be_utf16(patch)):
             return patch, []
 
         texts, charsets = [], []
@@ -118,8 +132,28 @@ class PageOfDiff(Query[DiffPage]):
             if side:
                 charsets.append(charset)
 
+        if not patch.is_binary and set(charsets) == {"utf-8"}:
+            return patch, []
+
         old, new = texts
         return patch_as_text(change, old, new, *limits, ignores_space=ignores_space), charsets
+
+
+def _may_be_utf16(patch: FilePatch) -> bool:
+    """Returns whether a text's patch is not UTF-8. Only then is it worth reading the file again."""
+    try:
+        (patch.text or b"").decode()
+    except UnicodeDecodeError:
+        return True
+    return False
+
+
+def _content(history: History, side: Side | None) -> Content | None:
+    if side is None or not side.is_regular:
+        return None
+    size = history.size(side.oid)
+    pointer = parse_pointer(history.blob(side.oid)) if size in POINTER_BYTES else None
+    return Content(pointer.size, pointer.oid) if pointer else Content(size)
 
 
 def _listed(changes: list[Change]) -> Iterator[Change]:
@@ -132,19 +166,32 @@ def _listed(changes: list[Change]) -> Iterator[Change]:
         yield change
 
 
-def _fill(file: FileDiff, patch: bytes, lines_max: int) -> int:
+def _fill(file: FileDiff, patch: bytes, lines_max: int, line_bytes_max: int) -> int:
     """Gives a file its first lines, and returns how many they count as."""
     used = 0
-    for sign, old, new, text in _numbered(patch):
+    lines = itertools.islice(_numbered(patch), lines_max + 1)
+    for (sign, old, new, whole), other in _with_counterparts(lines, line_bytes_max):
         if used >= lines_max:
             file.is_cut = True
             break
-        if len(text) > _LINE_BYTES_MAX:
-            text = text[:_LINE_BYTES_MAX] + "…".encode()
-            file.has_cut_lines = True
+        text = shortened(whole, other, line_bytes_max)
+        file.has_cut_lines |= text != whole
         file.lines.append((sign, old, new, text))
         used += 1 + len(text) // _BYTES_PER_LINE
     return used
+
+
+def _with_counterparts(lines: Iterator[Line], bytes_max: int) -> Iterator[tuple[Line, bytes]]:
+    """Yields each line, and for a long one the line that it replaces or that replaces it."""
+    for _, run in itertools.groupby(lines, lambda line: line[0] in "-+\\"):
+        block = list(run)
+        removed, added = (
+            [text for sign, _, _, text in block if sign == side and 2 * len(text) > bytes_max]
+            for side in "-+"
+        )
+        others = {"-": counterparts(removed, added), "+": counterparts(added, removed)}
+        for line in block:
+            yield line, others.get(line[0], {}).get(line[3], b"")
 
 
 def _numbered(patch: bytes) -> Iterator[Line]:

@@ -10,13 +10,16 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from quorepo.storage.errors import Rejected
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree
+from quorepo.storage.operations.conflicts import Conflict
 from quorepo.storage.operations.merging import NOBODY, Conflicts, Merge, check_merge
 from quorepo.storage.operations.new_objects import NewObjects
 
 _MERGED_BYTES_MAX = 8 * 1024 * 1024  # of the new trees and blobs, which the edge holds
 _OBJECT_BYTES = 100  # for an object's id and type
+_CONFLICTS_MAX = 100
 
 
 class Trial(Struct):
@@ -24,12 +27,14 @@ class Trial(Struct):
 
     merged: UnstoredTree | None = None
     conflict_count: int = 0
+    conflicts: list[Conflict] = []  # the first ones
+    warnings: list[str] = []
 
 
 class TryMerge(Query[Trial]):
     """The job that merges the commit `head` into `base` as the API's merge would.
 
-    It raises Rejected where that merge would be refused.
+    It raises Rejected where that merge would be refused, but only warns of a moved folder.
     """
 
     label = "trial_merge"
@@ -39,16 +44,27 @@ class TryMerge(Query[Trial]):
     folder: Path  # the merge creates and removes it
 
     def answer(self, history: History) -> Trial:
+        try:
+            return self._trial(history, checks_folders=True)
+        except Rejected as refusal:
+            if refusal.metadata.get("needs_field") != "ignore_folder_moves":
+                raise
+            trial = self._trial(history, checks_folders=False)
+            trial.warnings.insert(0, f"git reports a conflict, because {refusal.message}")
+            return trial
+
+    def _trial(self, history: History, *, checks_folders: bool) -> Trial:
         objects = NewObjects(history.objects)
         merge = Merge(self.base, self.head, "any", NOBODY, NOBODY, b"")
+        merge.checks_folders = checks_folders
         found = check_merge(objects, merge, self.folder)
         if isinstance(found, Conflicts):
-            return Trial(conflict_count=found.count)
+            return Trial(None, found.count, found.first[:_CONFLICTS_MAX], found.warnings)
 
-        made = objects.made
-        if sum(len(content) + _OBJECT_BYTES for _, content in made.values()) > _MERGED_BYTES_MAX:
-            return Trial()
-        return Trial(UnstoredTree(found.tree, dict(made)))
+        trial, made = Trial(warnings=found.answer.get("warnings", [])), objects.made
+        if sum(len(content) + _OBJECT_BYTES for _, content in made.values()) <= _MERGED_BYTES_MAX:
+            trial.merged = UnstoredTree(found.tree, dict(made))
+        return trial
 
     def abandoned_files(self) -> list[Path]:
         return [self.folder]

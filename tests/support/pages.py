@@ -18,6 +18,17 @@ class Shown:
         self.body = response.read()
         self.text = self.body.decode("utf-8", "replace")
 
+    def words(self) -> str:
+        """The page's text on one line."""
+        return " ".join(html.unescape(re.sub(r"<[^>]*>", "", self.text)).split())
+
+    def link(self, label: str) -> str:
+        """The URL of the first link with this text, without its fragment."""
+        for url, inner in re.findall(r'(?s)<a [^>]*?href="([^"#]*)[^>]*>(.*?)</a>', self.text):
+            if re.sub(r"<[^>]*>", "", inner).strip() == label:
+                return html.unescape(url)
+        raise AssertionError(f"no link {label!r} in: {self.words()}")
+
     def links(self) -> list[str]:
         return [html.unescape(url) for url in re.findall(r'<a [^>]*?href="([^"]*)"', self.text)]
 

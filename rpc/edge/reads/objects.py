@@ -86,11 +86,12 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
     for depth, component in enumerate(components):
         if not is_folder(mode):
             folder = _shown(b"/".join(components[:depth]))
-            raise NotFound(f"path {_shown(path)} does not exist: {folder} is no folder")
+            message = f"path {_shown(path)} does not exist: {folder} is no folder"
+            raise NotFound(message, missing="path")
         found = history.child(oid, component)
         if found is None:
             _check_tree(history, oid)
-            raise NotFound(f"path {_shown(path)} does not exist")
+            raise NotFound(f"path {_shown(path)} does not exist", missing="path")
         mode, oid = found
     return Entry(
         components[-1] if components else b"", b"/".join(components), mode_number(mode), oid

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from sqlite3 import Connection
 from typing import NamedTuple
 
@@ -44,17 +44,16 @@ def logged_changes(
     view: RepositoryView,
     start: Start,
     size: int,
-    name: bytes,
+    names: Collection[bytes],
     hidden: tuple[bytes, ...],
 ) -> tuple[list[LoggedChange], Start | None]:
-    """A page, and the start of the next page. An empty `name` means all refs. A page can be short
+    """A page, and the start of the next page. No `names` means all refs. A page can be short
     or empty although another page follows."""
     found: list[LoggedChange] = []
     with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
         for scanned, row in enumerate(LoggedChange(*values) for values in rows):
-            is_shown = (
-                name in (b"", row.name) and row.old != row.new and not is_hidden(row.name, hidden)
-            )
+            is_wanted = not names or row.name in names
+            is_shown = is_wanted and row.old != row.new and not is_hidden(row.name, hidden)
             if (is_shown and len(found) == size) or scanned == _SCANNED_MAX:
                 return found, row.start
             if is_shown:

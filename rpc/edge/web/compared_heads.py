@@ -1,4 +1,4 @@
-"""Resolves the head of a comparison, which may be `PATH:REV` in another repository.
+"""Resolves the base and the head of a comparison. The head may be `PATH:REV` in another repository.
 
 The visitor must be allowed to read that repository, and gets only what a fetch from it would give,
 as with the API's `foreign`. The guard answers alike for a hidden and for a missing repository.
@@ -17,13 +17,15 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, is_ref
 from quorepo.rpc.edge.web.page import RepositoryPage
-from quorepo.storage.errors import InvalidArgument, NotFound
+from quorepo.rpc.edge.web.text import short
+from quorepo.storage.errors import InvalidArgument, NotFound, RepositoryNotFound
 from quorepo.storage.names import normalize_path
 
 # No ref has a colon, but a step such as `^{/fix: a}` may.
 _ELSEWHERE = re.compile(rb"([^:^]+):(.*)", re.DOTALL)
 # A repository's path may have dots in a row, but the base's ref cannot.
 _WITH_PATH = re.compile(rb"([^:{]*?)(\.\.\.?)([^:^]+:.*)", re.DOTALL)
+_PIN = re.compile(rb"([0-9a-f]{40,64})\.\.([0-9a-f]{40,64})")
 
 
 def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
@@ -36,13 +38,45 @@ def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
     return dots, (left or default, right or default)
 
 
+def place_of(head: bytes) -> bytes:
+    """Returns the `PATH:` at the start of a head; empty if it has none."""
+    return found[1] + b":" if (found := _ELSEWHERE.fullmatch(head)) else b""
+
+
+def with_head_at(path: str, text: bytes) -> bytes:
+    """Returns the comparison `BASE...PATH:REV` with another path."""
+    head = compared(text, b"")[1][1]
+    return text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(place_of(head))
+
+
 class Head(NamedTuple):
     """The head of a comparison."""
 
     commit: bytes
     path: str  # of the repository that has pages for the commit
-    revision: bytes  # without the path
     view: RepositoryView  # reads the objects of both sides
+
+
+class Move(NamedTuple):
+    """A name of a pinned comparison that now means another commit, or none."""
+
+    name: bytes
+    commit: bytes
+    is_head: bool
+
+
+class Ends(NamedTuple):
+    """The commits that a comparison shows."""
+
+    base: bytes
+    head: Head
+    labels: tuple[bytes, bytes]  # the names, or short ids for those that have moved
+    moves: list[Move]
+
+    @property
+    def pin(self) -> str:
+        """The value of `?at=` that shows these commits, wherever the names point."""
+        return f"{self.base.hex()}..{self.head.commit.hex()}"
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -54,13 +88,52 @@ class ComparedHeads:
     stale_reads: StaleReads
     visible_refs: VisibleRefs
 
+    async def ends(self, page: RepositoryPage, names: tuple[bytes, bytes]) -> Ends:
+        """Resolves a base and a head, or the commits of `?at=BASE..HEAD`. Raises as `named`."""
+        if not (pin := page.param_bytes("at")):
+            base = await self._base(page, names[0])
+            return Ends(base, await self.named(page, names[1]), names, [])
+        if (ids := _PIN.fullmatch(pin)) is None:
+            raise InvalidArgument("'at' must be two full commit ids with '..' between them")
+
+        place = place_of(names[1])
+        try:
+            base, head = await self._base(page, ids[1]), await self.named(page, place + ids[2])
+        except RepositoryNotFound:
+            raise
+        except NotFound:
+            raise NotFound(
+                "the commits that this link shows are no longer available",
+                next_step="a branch may have been force-pushed or deleted. Press Compare to start "
+                "again with the latest commits",
+            ) from None
+
+        labels, moves = list(names), []
+        for is_head, shown, prefix in ((False, base, b""), (True, head.commit, place)):
+            if (latest := await self._latest(page, names[is_head], is_head=is_head)) != shown:
+                moves.append(Move(names[is_head], latest, is_head))
+                labels[is_head] = prefix + short(shown).encode()
+        return Ends(base, head, (labels[0], labels[1]), moves)
+
+    async def _base(self, page: RepositoryPage, name: bytes) -> bytes:
+        return (await self.commits.named(page.view, name, may_write=page.may_write)).commit
+
+    async def _latest(self, page: RepositoryPage, name: bytes, *, is_head: bool) -> bytes:
+        """Returns the commit that a name means now; empty if there is none."""
+        try:
+            return (
+                (await self.named(page, name)).commit if is_head else await self._base(page, name)
+            )
+        except NotFound:
+            return b""
+
     async def named(self, page: RepositoryPage, name: bytes) -> Head:
         """Resolves a head. Raises NotFound, InvalidArgument, and what the guard raises."""
         own = page.view
         other, revision = await self._opened(page, name)
         if other is own:
             found = await self.commits.named(own, revision, may_write=page.may_write)
-            return Head(found.commit, page.path, revision, own)
+            return Head(found.commit, page.path, own)
 
         if other.object_format is not own.object_format:
             raise InvalidArgument(
@@ -71,7 +144,7 @@ class ComparedHeads:
             found = await self.commits.named(other, revision, may_write=False)
         except NotFound as error:
             raise NotFound(f"in {other.path!r}: {error.message}") from None
-        return Head(found.commit, other.path, found.name, JoinedView(own, other, found.commit))
+        return Head(found.commit, other.path, JoinedView(own, other, found.commit))
 
     async def is_ref(self, page: RepositoryPage, name: bytes) -> bool:
         """Whether a whole head is the name of a ref. Raises as `named`."""

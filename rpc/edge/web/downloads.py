@@ -191,7 +191,7 @@ class Downloads:
         named = functools.partial(self.commits.named, view, may_write=page.may_write)
         if is_comparison:
             base = (await named(names[0])).commit
-            head, _, _, view = await self.heads.named(page, names[1])
+            head, _, view = await self.heads.named(page, names[1])
         else:
             base, head = b"", (await named(names[1])).commit
 

@@ -20,12 +20,11 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.last_commits import LastCommits, summaries
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, Spots
+from quorepo.rpc.edge.web.spots import LINK_MODE, PICTURE_BYTES_MAX, Spot, Spots
 from quorepo.storage.history import streams
 from quorepo.storage.history.blame import BlamedLines
 from quorepo.storage.packs.packfile import BLOB, TREE
 
-_PICTURE_BYTES_MAX = 32 * 1024 * 1024
 _KEPT_BYTES = 8 * 1024 * 1024
 _HUNK_BYTES = 700
 _PATH_BYTES_MAX = 12 * 1024 * 1024  # of all hunks together: 300 bytes for each path
@@ -71,7 +70,7 @@ class FilePages:
 
         # Pictures and documents are rendered, unless `?plain` asks for the text that they have.
         wants_source = bool(page.param("plain") and text.content)
-        has_picture = bool(spot.picture_type) and 0 < spot.size <= _PICTURE_BYTES_MAX
+        has_picture = bool(spot.picture_type) and 0 < spot.size <= PICTURE_BYTES_MAX
         is_picture = has_picture and not wants_source and text.obstacle != "missing"
         document = None if wants_source else await self.texts.document(spot, text)
         is_code = text.content and not (is_picture or document)

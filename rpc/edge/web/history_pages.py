@@ -10,6 +10,7 @@ from typing import Any
 from aiohttp import web
 
 from quorepo.rpc.config.sections import ApiSection
+from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import normal_path
 from quorepo.rpc.edge.reads.reads import Reads
@@ -18,7 +19,8 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
 from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of, summary_of
-from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
+from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared, place_of
+from quorepo.rpc.edge.web.diff_pictures import diff_pictures
 from quorepo.rpc.edge.web.diff_rows import diff_rows
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_texts import FileTexts
@@ -37,6 +39,8 @@ _FILES_MAX = 100
 _LINES_MAX = 3000  # no file begins on a page that has so many
 _FILE_LINES_MAX = 800
 _ALONE_LINES_MAX = 20_000  # of a file that has a page to itself
+_LINE_BYTES_MAX = 2000
+_ALONE_LINE_BYTES_MAX = 100_000
 _CONTEXT_LINES = 3
 _MORE_CONTEXT_LINES = 20
 _CONTEXT_LINES_MAX = 100
@@ -51,6 +55,7 @@ class HistoryPages:
         downloads: Downloads,
         heads: ComparedHeads,
         history: HistoryReads,
+        lfs_files: LfsFiles,
         previews: MergePreviews,
         reads: Reads,
         texts: FileTexts,
@@ -59,6 +64,7 @@ class HistoryPages:
         self._downloads = downloads
         self._heads = heads
         self._history = history
+        self._lfs_files = lfs_files
         self._previews = previews
         self._reads = reads
         self._texts = texts
@@ -120,37 +126,53 @@ class HistoryPages:
         Three dots show what a merge of HEAD would change in BASE; two dots compare directly.
         HEAD may be in another repository, which then has the pages of its commits and files.
         """
-        view = page.view
         if not page.rest and (asked := page.param_bytes("head").strip()):
             base = page.param_bytes("base").strip() or b"HEAD"
-            return page.redirect(page.url("compare", base + b"..." + asked))
-        choices, default = await ref_choices(self._reads.states, view), default_name(view)
-        if not page.rest:
-            return await page.render("compare.html", choices=choices, names=(default, b""), ends=())
+            dots = b".." if page.param("direct") else b"..."
+            return page.redirect(page.url("compare", base + dots + asked))
 
-        dots, names = compared(page.rest, default)
-        base = (await self._commits.named(view, names[0], may_write=page.may_write)).commit
-        head = await self._heads.named(page, names[1])
-        head_url = functools.partial(page.urls.repository, head.path)
-        base_from_head = names[0] if head.view is view else page.path.encode() + b":" + names[0]
+        choices, default = await ref_choices(self._reads.states, page.view), default_name(page.view)
+        dots, (base, head) = compared(page.rest, default)
+        names = default if base == b"HEAD" else base, head if page.rest else b""
+        values: dict[str, Any] = {"choices": choices, "dots": dots, "names": names, "ends": None}
+        page.form = "compare.html", values
+        found = await self._comparison(page, dots, names) if page.rest else {}
+        return await page.render("compare.html", **values | found)
 
-        preview = await self._previews.of(head.view, base, head.commit, dots)
+    async def _comparison(
+        self, page: RepositoryPage, dots: bytes, names: tuple[bytes, bytes]
+    ) -> dict[str, Any]:
+        """The values for `compare.html`. Its links are pinned, because a push renumbers files."""
+        ends = await self._heads.ends(page, names)
+        base, head, place = ends.base, ends.head, place_of(names[1])
+        is_later = bool(page.param("start") or page.param("file"))
+        preview = await self._previews.of(head.view, base, head.commit, dots, warns=not is_later)
         ahead, behind = await self._ask(head.view, Diverging(head.commit, base, 0))
-        here = functools.partial(page.url, "compare", dots.join(names))
-        return await page.render(
-            "compare.html",
-            choices=choices,
-            names=names,
-            ends=(base, head.commit),
-            ahead=ahead,
-            behind=behind,
-            preview=preview,
-            is_direct=dots == b".." or not preview.is_related,
-            head_url=head_url,
-            reversed_url=head_url("compare", head.revision + b"..." + base_from_head),
+
+        # The files' numbers also depend on the trial merge, which may time out only once.
+        merged = "1" if preview.merged else ""
+        is_renumbered = is_later and page.param("at") and page.param("merged") != merged
+        here = functools.partial(page.url, "compare", dots.join(names), at=ends.pin, merged=merged)
+
+        base_id, head_id = base.hex().encode(), head.commit.hex().encode()
+        base_name, head_name = (base_id, head_id) if ends.moves else names
+        if head.view is not page.view:
+            base_name = f"{page.path}:".encode() + base_name
+        head_url = functools.partial(page.urls.repository, head.path)
+        return {
+            "ends": ends,
+            "ahead": ahead,
+            "behind": behind,
+            "preview": preview,
+            "is_direct": dots == b".." or not preview.is_related,
+            "is_renumbered": is_renumbered,
+            "head_url": head_url,
+            "reversed_url": head_url("compare", head_name.removeprefix(place) + b"..." + base_name),
+            "direct_url": page.url("compare", b"..".join(names), at=ends.pin),
+            "download_url": page.url("compare", base_id + dots + place + head_id),
             **await self._log(page, head.view, LogQuery((head.commit,), (base,))),
             **await self._diff(page, head.view, preview.old, head.commit, here, preview.merged),
-        )
+        }
 
     async def _log(
         self, page: RepositoryPage, view: RepositoryView, query: LogQuery
@@ -191,6 +213,7 @@ class HistoryPages:
             files_max=1 if is_alone else _FILES_MAX,
             lines_max=_LINES_MAX,
             file_lines_max=_ALONE_LINES_MAX if is_alone else _FILE_LINES_MAX,
+            line_bytes_max=_ALONE_LINE_BYTES_MAX if is_alone else _LINE_BYTES_MAX,
             diff_file_bytes_max=self._api.diff_file_bytes_max,
             context_lines=context,
             ignores_space=ignores_space,
@@ -201,6 +224,7 @@ class HistoryPages:
         diff = await self._ask(view, job)
         key = old, merged.oid if merged else new, start, is_alone, context, ignores_space
         colours = await self._texts.colours(view, (key, forces_text), diff.files, merged)
+        pictures = {} if forces_text else await diff_pictures(self._lfs_files, view, diff.files)
 
         here = functools.partial(
             here, w=1 if ignores_space else "", context="" if context == _CONTEXT_LINES else context
@@ -208,6 +232,7 @@ class HistoryPages:
         steps = (_MORE_CONTEXT_LINES, _CONTEXT_LINES_MAX)
         return {
             "diff": diff,
+            "pictures": pictures,
             "old": old,
             "new": new,
             "is_alone": is_alone,

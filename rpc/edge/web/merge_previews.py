@@ -7,6 +7,7 @@ tells a visitor who may read both nothing new.
 from __future__ import annotations
 
 import uuid
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from quorepo.rpc.config.sections import ApiSection, NodeSection
@@ -15,6 +16,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.storage.history.history_source import UnstoredTree
 from quorepo.storage.history.queries import MergeBases
+from quorepo.storage.operations.conflicts import Conflict
 from quorepo.storage.operations.trial_merges import Trial, TryMerge
 
 _WAIT_S = 10.0
@@ -27,6 +29,9 @@ class Preview(NamedTuple):
     is_related: bool = True
     merged: UnstoredTree | None = None
     warning: str = ""  # why the diff may lack changes of a merge
+    conflicts: Sequence[Conflict] = ()  # the first ones
+    conflict_count: int = 0
+    merge_warnings: Sequence[str] = ()  # as the API's merge gives them
 
 
 class MergePreviews:
@@ -37,22 +42,35 @@ class MergePreviews:
         self._api = api
         self._folder = node.data_dir / "tmp"
 
-    async def of(self, view: RepositoryView, base: bytes, head: bytes, dots: bytes) -> Preview:
-        """Returns the sides to compare. Two dots and unrelated commits are compared directly."""
+    async def of(
+        self, view: RepositoryView, base: bytes, head: bytes, dots: bytes, *, warns: bool = False
+    ) -> Preview:
+        """Returns the sides to compare. Two dots and unrelated commits are compared directly.
+
+        With `warns`, it also tries a fast-forward, which only its warnings need.
+        """
         query = MergeBases([base, head])
         bases = await self._history.ask(
             view, MergeBases, lambda _: query, lambda _, found: found, self._api.read_timeout_s
         )
         if dots == b".." or not bases:
             return Preview(base, is_related=bool(bases))
-        if base in bases or head in bases:  # one contains the other, so there is nothing to merge
+        if head in bases or (base in bases and not warns):  # there is nothing to merge
             return Preview(bases[0])
 
         job = TryMerge(base, head, self._folder / f"merge-{uuid.uuid4().hex}")
         (trial,) = await optional_answer(self._history, view, job, _WAIT_S) or (Trial(),)
+        if base in bases:
+            return Preview(base, merge_warnings=trial.warnings)
         if trial.merged:
-            return Preview(base, merged=trial.merged)
-        return Preview(bases[0], warning=_warning(trial.conflict_count, len(bases)))
+            return Preview(base, merged=trial.merged, merge_warnings=trial.warnings)
+        return Preview(
+            bases[0],
+            warning=_warning(trial.conflict_count, len(bases)),
+            conflicts=trial.conflicts,
+            conflict_count=trial.conflict_count,
+            merge_warnings=trial.warnings,
+        )
 
 
 def _warning(conflict_count: int, base_count: int) -> str:

@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from aiohttp import web
 
+from quorepo.rpc.edge.access.cookies import SessionEnd
 from quorepo.rpc.edge.reads.history import head_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import default_name
@@ -38,8 +39,9 @@ class Page:
     request: web.Request
     identity: Identity
     urls: Urls
-    # For an error page: the repository, once the visitor is known to read it.
-    way_back: str = dataclasses.field(default="", kw_only=True)
+    # For an error page: the repository's page, once the visitor is known to read it.
+    opened: RepositoryPage | None = dataclasses.field(default=None, kw_only=True)
+    session_end: SessionEnd | None = dataclasses.field(default=None, kw_only=True)
     may_see_cluster: bool = dataclasses.field(default=False, kw_only=True)
 
     @property
@@ -104,6 +106,8 @@ class RepositoryPage(Page):
     ssh_url: str  # empty: SSH is not served
     source_path: str  # of a fork's source; empty if there is none that the visitor may read
     warning: str  # empty: the view has every acknowledged write
+    # A template and its values, which show a mistake in the input in place of the error page.
+    form: tuple[str, dict[str, object]] | None = None
 
     @property
     def clone_url(self) -> str:

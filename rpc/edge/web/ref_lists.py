@@ -27,14 +27,17 @@ from quorepo.rpc.edge.web.commit_summaries import (
 )
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import version_key
+from quorepo.storage.errors import DamagedPack, LimitExceeded, Unavailable
 from quorepo.storage.git.protocol.ref_table import RefRow, RefTable
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.packfile import COMMIT
+from quorepo.storage.history.revisions import peel
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 _BRANCHES, _TAGS = b"refs/heads/", b"refs/tags/"
 _ROWS = 50  # of a page
 _SORTED_MAX = 5000  # more tags keep the order of their bytes, which costs nothing
 _NUMBER_MAX = 2**62
+_WITHOUT_PAGE = {None: "pruned", BLOB: "file", TREE: "folder"}
 
 
 class ListedRef(NamedTuple):
@@ -96,10 +99,11 @@ class RefLists:
         )
 
     async def ref_log(self, page: RepositoryPage) -> web.Response:
-        """Serves the ref log of all refs, or of `?ref=`; a short name means a branch."""
+        """Serves the ref log of all refs, or of `?ref=`; a short name may fit several refs."""
         view, wanted = page.view, page.param_bytes("ref").strip()
-        is_full = wanted in (b"", b"HEAD") or wanted.startswith(b"refs/")
-        name = wanted if is_full else _BRANCHES + wanted
+        is_full = wanted == b"HEAD" or wanted.startswith(b"refs/")
+        prefixes = (b"",) if is_full else (_BRANCHES, _TAGS, b"refs/")
+        names = [prefix + wanted for prefix in prefixes if wanted]
         start = (
             page.number("revision", view.row.counter + 1, _NUMBER_MAX),
             page.number("position", 0, _NUMBER_MAX),
@@ -108,7 +112,7 @@ class RefLists:
 
         def read(state: Connection) -> tuple[list[LoggedChange], Start | None, int]:
             cut = repository_cut(state, view.repository_id)
-            found = logged_changes(state, view, start, _ROWS, name, hidden)
+            found = logged_changes(state, view, start, _ROWS, names, hidden)
             return *found, cut.time_ms if cut else 0
 
         changes, following, cut_ms = await self._states.in_group(view.group, read)
@@ -116,10 +120,24 @@ class RefLists:
         return await page.render(
             "ref_log.html",
             changes=list(zip(changes, marks, strict=True)),
+            kinds=await self._kinds(view, changes),
             following=following,
             cut_ms=cut_ms,
             wanted=wanted,
         )
+
+    async def _kinds(self, view: RepositoryView, changes: list[LoggedChange]) -> dict[bytes, str]:
+        """Says for each id that has no commit's page why: "pruned", "file" or "folder"."""
+        oids = {oid for change in changes for oid in (change.old, change.new) if oid}
+
+        def read(history: History) -> dict[bytes, str]:
+            kinds = {oid: peel(history, oid)[1] for oid in oids if oid in history.objects}
+            return {oid: _WITHOUT_PAGE[kinds.get(oid)] for oid in oids if kinds.get(oid) != COMMIT}
+
+        try:
+            return await self._history.read(view, read)
+        except DamagedPack, LimitExceeded, Unavailable:
+            return {}  # the log leads back from a mistake, so it must not fail for its labels
 
 
 def _matching(table: RefTable, prefix: bytes, wanted: bytes, head: bytes) -> Iterator[RefRow]:

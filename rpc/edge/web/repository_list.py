@@ -12,6 +12,7 @@ from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.web.page import Page
 
 _PAGE_ROWS = 50
+_EXAMPLE = "team/app"  # an empty list shows how to create it
 
 
 class RepositoryList:
@@ -47,6 +48,8 @@ class RepositoryList:
             rows=rows,
             first_url=after and page.urls.folder(folder, q=words),
             next_url=following and page.urls.folder(folder, q=words, after=following),
+            may_create=self._guard.may(page.identity, "create", Resource(_EXAMPLE)),
+            example=_EXAMPLE,
             is_cut_off=self._directory.is_cut_off,
         )
 

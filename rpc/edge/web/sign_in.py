@@ -29,6 +29,8 @@ from quorepo.storage.errors import (
 
 _FORM_BYTES_MAX = HEADER_CHARACTERS_MAX  # a long token is a JWT, which needs no quoting
 _FORM_WAIT_S = 30.0
+# A browser keeps the cookie for longer than it is valid, so that a page can say that it expired.
+_COOKIE_AGE_S = 4 * LIFE_S
 # What `Page.target` gives. Browsers take `//host` and `/\host` for another site.
 _OWN_TARGET = re.compile(r"/(?!/)[\w.~/%?&=+-]*", re.ASCII)
 
@@ -53,9 +55,14 @@ class SignIn:
                 return await self._signed_in(page, await self._logins.by_header(f"Bearer {token}"))
             if code := page.param_bytes("demo"):
                 return await self._signed_in(page, await self._demo_link.holder(code))
+            if not (await self._cookies.holder(page.request.cookies)).user:
+                page.session_end = await self._cookies.end_of(page.request.cookies)
         except Unauthenticated as error:
             self._refused_logins.report_error("http", page.request.remote or "", "", error)
-            problem = f"the sign-in was refused: {error.message}"
+            problem = (
+                f"the sign-in was refused: {error.message}. Check that you copied the whole token, "
+                "and get a new one if it has expired or was revoked"
+            )
             return await _form(page, 403, problem)  # a 401 would open the browser's dialog
         except Rejected as error:
             return await _form(page, error.http_status, str(error))
@@ -98,7 +105,7 @@ class SignIn:
                 name,
                 value,
                 # Other servers on this host may refuse a long header; closing the browser ends it.
-                max_age=LIFE_S if len(cookies) == 1 else None,
+                max_age=_COOKIE_AGE_S if len(cookies) == 1 else None,
                 path=page.urls.home(),
                 secure=page.request.secure or origin.startswith("https:"),
                 httponly=True,

@@ -33,7 +33,9 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.http_keys import PAGE_HEADERS
 from quorepo.rpc.edge.request.read_slots import AnonymousSlotsFull, ReadSlots
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
-from quorepo.rpc.edge.web.answers import add_headers, error_answer, robots, static_file
+from quorepo.rpc.edge.web.answers import add_headers, robots, static_file
+from quorepo.rpc.edge.web.compared_heads import with_head_at
+from quorepo.rpc.edge.web.error_pages import error_answer
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.sign_in import SignIn
@@ -145,6 +147,8 @@ class Site:
         """Returns the name and handler of a page or static file that belongs to no repository."""
         if route := self._site_routes.get(url):
             return route.name, partial(self._own, route)
+        if url.endswith("/") and (url[:-1] in self._site_routes or url[:-1] in self._forms):
+            return "other", partial(_without_slash, url.removeprefix("/-/")[:-1])
         if url == "/robots.txt":
             return "static", robots
         if url == "/favicon.ico" or url.rpartition("/")[0] == "/-/static":
@@ -207,9 +211,11 @@ class Site:
         except web.HTTPException, ConnectionError:
             raise
         except Exception as error:  # the visitor gets a page  # noqa: BLE001
+            # Browsers and curl send a credential only when they are asked for one.
+            is_first_try = not request.headers.get("Authorization")
             if not isinstance(error, QuorepoError):
                 error = QuorepoError(self._failures.report(log, "page failed", request.path, error))
-            else:
+            elif not (is_first_try and isinstance(error, Unauthenticated)):
                 self._metrics.errors.labels(error.reason).inc()
             if isinstance(error, AnonymousSlotsFull):
                 self._metrics.busy_refusals.labels("pages").inc()
@@ -217,6 +223,8 @@ class Site:
                 request.transport.abort()  # the error would pass for a part of the file
             is_file = False
             response = await error_answer(page, error)
+        finally:
+            page.opened = None  # the request outlives this call, and must not keep packs open
         self._metrics.page_seconds.labels(name).observe(time.monotonic() - started)
         return response
 
@@ -235,6 +243,8 @@ class Site:
                 raise
         else:
             page.identity = await self._cookies.holder(request.cookies)
+            if not page.identity.user:
+                page.session_end = await self._cookies.end_of(request.cookies)
         page.may_see_cluster = bool(page.identity.user) and self._guard.may(page.identity, "read")
         with self._auditor.request_context(page.identity, action, "http", client, None) as ctx:
             ctx.phases.arrived(arrived, request.headers.get("traceparent"))
@@ -258,13 +268,16 @@ class Site:
                 if route.is_file:
                     await self._sources.refresh_revision(path, rest)
                 async with contextlib.nullcontext() if route.is_file else self._share(page):
-                    opened = await self._opened(page, path, route.name, rest)
-                    page.way_back = page.urls.repository(path)
-                    return await route.handler(opened)
+                    page.opened = await self._opened(page, path, route.name, rest)
+                    return await route.handler(page.opened)
         except RepositoryNotFound as error:
-            if error.path != path or RENAMED_TO not in error.metadata:
+            renamed = error.metadata.get(RENAMED_TO)
+            if renamed and error.path == path:
+                url = page.urls.repository(renamed, route.name, rest)
+            elif renamed and route.name == "compare":
+                url = page.urls.repository(path, route.name, with_head_at(renamed, rest))
+            else:
                 raise
-            url = page.urls.repository(error.metadata[RENAMED_TO], route.name, rest)
             return page.redirect(url + page.query_text)
 
     async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
@@ -280,6 +293,7 @@ class Site:
             name=name,
             rest=rest,
             may_see_cluster=page.may_see_cluster,
+            session_end=page.session_end,
             may_write=self._guard.may(page.identity, "write", resource),
             is_public=is_public(self._directory, resource),
             end_s=ends_ms.get(view.repository_id, 0) / 1000,
@@ -353,6 +367,10 @@ class Site:
             )
         url = page.urls.repository(link.path, link.name, link.rest)
         return page.redirect(url + page.query_text)
+
+
+async def _without_slash(name: str, page: Page) -> web.StreamResponse:
+    return page.redirect(page.urls.site(name) + page.query_text)
 
 
 def _valid_path(asked: str) -> str:

@@ -18,6 +18,7 @@ from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.packfile import BLOB, TREE
 
 LINK_MODE = 0o120000
+PICTURE_BYTES_MAX = 32 * 1024 * 1024
 _LINK_BYTES_MAX = 4096
 _LINKS_MAX = 8  # in one path
 _PICTURES = {

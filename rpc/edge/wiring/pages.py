@@ -78,7 +78,9 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
         *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
         *downloads.routes(),
         *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
-        *HistoryPages(downloads, heads, history, previews, parts.reads, texts, api).routes(),
+        *HistoryPages(
+            downloads, heads, history, parts.lfs_files, previews, parts.reads, texts, api
+        ).routes(),
         *RefLists(history, parts.states, parts.visible_refs, api).routes(),
         *SearchPage(history, parts.reads, api).routes(),
     ]

@@ -14,7 +14,7 @@ from support.grpc_api import serving_api
 from support.pages import Browser
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.web import merge_previews, optional_answers
+from quorepo.rpc.edge.web import history_pages, merge_previews, optional_answers
 
 STEPS = "".join(f"step_{number} = {number}\n" for number in range(20))
 LARGE = ("x" * 999 + "\n") * 9000
@@ -46,6 +46,13 @@ def _build(work: WorkTree) -> None:
     branch("renamed", root, {"notes.py": STEPS + "smuggled = True\n"})
     branch("plain", root, {"README": "Hello\n"})
     branch("same", root, {"NEWS": "News\n"})
+
+    folder = branch("folder", root, {"dir/a": STEPS, "dir/b": "b\n"})
+    branch("adds", folder, {"dir/new.txt": "new\n"})
+    work.git("checkout", "folder")
+    work.git("mv", "dir", "pkg")
+    work.commit("move the folder", {"README": "Moved\n"})
+    branch("two-cases", "main", {"readme": "Hello\n"})
 
     large = branch("large", root, {"large": LARGE})
     branch("large-end", large, {"large": LARGE + "end\n"})
@@ -142,8 +149,26 @@ def test_conflicts_and_several_bases_are_named(site):
     shown = site.get("main...conflicting")
     assert re.search(rf"{INCOMPLETE}: the merge has \d conflicts?, .* 2 merge bases", words(shown))
     assert "README" in files_of(shown)
+    assert "ci.py added on both sides" in words(shown) or "ci.py renamed" in words(shown)
+    assert '<span class="badge bad">conflict' in shown.text
     assert site.get("main...conflicting.diff").text.startswith(f"# {INCOMPLETE}")
     assert INCOMPLETE not in site.get("main..conflicting").text
+
+
+def test_the_warnings_of_a_merge_are_shown(site):
+    moved = words(site.get("folder...adds"))
+    assert "git reports a conflict, because one side moved the folder 'dir'" in moved
+    assert "stays there: 'dir/new.txt'" in moved
+    assert re.search("before you merge: .*'readme'", words(site.get("main...two-cases")))
+    assert "before you merge" not in words(site.get("main...plain"))
+
+
+def test_a_page_says_if_its_trial_merge_differs_from_the_previous_pages(site, monkeypatch):
+    monkeypatch.setattr(history_pages, "_FILES_MAX", 1)
+    following = site.get("main...crossed").link("Next files")
+    assert "you may miss files" not in site.get(following).text
+    monkeypatch.setattr(merge_previews, "_WAIT_S", 1e-9)
+    assert "you may miss files" in site.get(following).text
 
 
 def test_a_merge_over_its_budget_is_announced(site, monkeypatch):

@@ -83,7 +83,7 @@ def test_a_forks_page_leads_to_a_comparison_whose_links_all_work(site, monkeypat
     assert "Forked from team/app" in words(branch)
 
     shown = follow(reader, branch, "Compare with the source")
-    assert f"{FORK}:fix is 1 commit ahead of HEAD and 1 commit behind" in words(shown)
+    assert f"{FORK}:fix is 1 commit ahead of main and 1 commit behind" in words(shown)
     assert "2 files changed" in words(shown)
     assert "only in the source" in words(follow(reader, shown, "1 commit behind"))
     for url in {url.partition("#")[0] for url in shown.links() if ".git/" in url}:

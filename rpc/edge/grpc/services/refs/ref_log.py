@@ -87,6 +87,7 @@ class RefLog:
         if max(start) >= 2**63:  # too large for an SQLite integer
             raise InvalidArgument("page_token is not a token of this service")
         hidden = self._visible_refs.hidden_from(caller())
+        names = [wanted] if wanted else []
 
         def read(connection: Connection) -> tuple[ListRefLogResponse, list[LoggedChange]]:
             page = ListRefLogResponse(revision=revision_message(view))
@@ -94,7 +95,7 @@ class RefLog:
                 page.cut_time.FromMilliseconds(cut.time_ms)
 
             timelines = timeline_starts(connection)
-            changes, following = logged_changes(connection, view, start, size, wanted, hidden)
+            changes, following = logged_changes(connection, view, start, size, names, hidden)
             for change in changes:
                 incarnation = timeline_of_entry(timelines, change.log_index)
                 page.entries.add(

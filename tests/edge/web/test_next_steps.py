@@ -1,0 +1,135 @@
+"""Error pages, ended sessions and the ref log lead somewhere."""
+
+import re
+
+import pytest
+from support.access import add_user, create, revoke_token
+from support.edge import TOKEN
+from support.pages import Browser
+
+from quorepo.rpc.edge.access.cookies import LIFE_S
+from quorepo.storage.packs.pack_set import PackSet
+
+
+@pytest.fixture
+def outsider(api):
+    return Browser(api.under_test.address)
+
+
+@pytest.fixture
+def admin(api):
+    return Browser(api.under_test.address).sign_in(TOKEN)
+
+
+def offered(shown) -> list[str]:
+    """The URLs of an error page's buttons."""
+    return [url for url in shown.links() if f'rel="nofollow" href="{url}"' in shown.text]
+
+
+def test_every_step_of_an_error_page_works_for_its_reader(api, outsider, admin, work, path):
+    work.commit("one", {"dir/a": "a"})
+    work.git("push", api.under_test.url(path), "main")
+    reader = outsider.sign_in(add_user(api, "read", path).token)
+
+    for browser, target, status, step in [
+        (reader, f"/{path}-typo.git/", 404, "All repositories"),
+        (reader, f"/{path}.git/tree/mian", 404, "Branches"),
+        (admin, f"/{path}.git/commit/{'1' * 40}", 404, "Ref log"),
+        (reader, f"/{path}.git/blob/main/dir/gone", 404, "Open the nearest folder"),
+        (reader, f"/{path}.git/issues", 404, "Open the repository"),
+        (reader, f"/{path}.git/ref-log", 403, "Sign in with another token"),
+        (reader, f"/{path}.git/commits?page=x", 400, "Back to the repository"),
+    ]:
+        shown = browser.get(target)
+        assert shown.status == status, target
+        assert shown.link(step) in offered(shown)
+        for url in offered(shown):
+            found = browser.get(url)
+            found = browser.get(found.headers["Location"]) if found.status == 303 else found
+            assert found.status == 200, (target, url)
+
+
+def test_no_step_leads_to_another_site(admin):
+    shown = admin.get("//example.com/a.git/issues")
+    assert not [url for url in shown.links() if url.startswith("//")]
+
+
+def test_a_slash_after_a_page_of_the_site_is_dropped(admin):
+    assert admin.get("/-/sign-in/?next=/a").headers["Location"] == "/-/sign-in?next=/a"
+    assert admin.get("/-/cluster/").headers["Location"] == "/-/cluster"
+
+
+def test_only_a_user_who_may_create_a_repository_is_told_to(api, outsider):
+    shown = outsider.sign_in(add_user(api).token).get("/").words()
+    assert ("Ask an admin" in shown, "repo create" in shown) == (True, False)
+
+
+def test_a_session_says_that_its_token_was_revoked(api, outsider, path):
+    create(api, path)
+    user = add_user(api, "read", path)
+    assert "has ended" not in outsider.get("/").text + outsider.get("/-/sign-in").text
+    assert "has ended" not in outsider.sign_in(user.token).get("/-/sign-in").text
+
+    revoke_token(api, user)
+    assert "Your session has ended" in outsider.get("/").words()
+    form = outsider.get(outsider.get(f"/{path}.git/").headers["Location"])
+    assert "Sign in with a new token" in form.words()
+    assert "expired or was revoked" in outsider.post("/-/sign-in", token=user.token).words()
+
+    outsider.post("/-/sign-out")
+    assert "has ended" not in outsider.get("/").text
+
+
+def test_a_session_says_that_it_has_expired(api, outsider, monkeypatch):
+    long_ago_ms = api.under_test.edge.directory.now_ms() - LIFE_S * 1000
+    with monkeypatch.context() as patch:
+        patch.setattr(api.under_test.edge.directory, "now_ms", lambda: long_ago_ms)
+        cookie = outsider.post("/-/sign-in", token=TOKEN).headers["Set-Cookie"]
+    assert int(re.search(r"Max-Age=(\d+)", cookie)[1]) > LIFE_S
+    assert "has ended. Sign in again with the same token" in outsider.get("/-/sign-in").words()
+
+    outsider.cookies = {"quorepo-00000000": "of another cluster on this host"}
+    assert "has ended" not in outsider.get("/-/sign-in").text
+
+
+def test_only_a_wrong_credential_counts_as_an_error(api, outsider, path):
+    def counted() -> float:
+        registry = api.under_test.edge.metrics.registry
+        return registry.get_sample_value("quorepo_edge_errors_total", {"reason": "UNAUTHENTICATED"})
+
+    before, target = counted(), f"/{path}.git/raw/main/a"
+    assert [outsider.get(target, h).status for h in ({}, {"Accept": "*/*"})] == [303, 401]
+    assert counted() == before
+    assert outsider.get(target, {"Authorization": "Bearer wrong"}).status == 401
+    assert counted() == before + 1
+
+
+def test_the_ref_log_finds_a_tag_and_prints_ids_that_open(api, admin, work, path, monkeypatch):
+    url = api.under_test.url(path)
+    work.commit("one", {"a": "a"})
+    work.git("tag", "key", "main:a")
+    work.git("push", url, "main", "key")
+    dropped = work.commit("two")
+    for commit in (dropped, "main~"):
+        work.git("tag", "-f", "-m", "Release", "v1", commit)
+        work.git("push", "-f", url, "v1")
+    work.git("push", url, f"{dropped}:refs/heads/gone")
+    work.git("push", url, ":gone")
+
+    shown = admin.get(f"/{path}.git/ref-log?ref=v1")
+    assert re.findall(r"refs/tags/v1 (\w+)", shown.words()) == ["forced", "created"]
+
+    shown = admin.get(f"/{path}.git/ref-log")
+    printed = re.findall(r'<a class="commit-id"[^>]*>(\w+)', shown.text)
+    assert dropped in printed
+    assert {admin.get(f"/{path}.git/commit/{oid}").status for oid in printed} == {200}
+    assert {admin.get(link).status for link in shown.links() if ".git/" in link} == {200}
+    assert f"{work.git('rev-parse', 'key').stdout.strip()} file" in shown.words()
+
+    has = PackSet.__contains__
+    monkeypatch.setattr(
+        PackSet, "__contains__", lambda it, oid: oid.hex() != dropped and has(it, oid)
+    )
+    shown = admin.get(f"/{path}.git/ref-log?ref=gone")
+    assert f"was {dropped} pruned" in shown.words()
+    assert not [link for link in shown.links() if dropped in link]
