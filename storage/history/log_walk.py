@@ -61,6 +61,13 @@ def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
     return (oid for oid in order if walk.shows(oid))
 
 
+def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[bytes, bytes]]:
+    """The ids of the commits by date, each with the followed file's path there, or else `b""`."""
+    history.need_graph()
+    walk = _Walk(history, query)
+    return ((oid, walk.path_in(oid)) for oid in walk.by_date() if walk.shows(oid))
+
+
 def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     """How many commits `commits_of` gives; counting stops at `at_most`, if that is not 0."""
     found = commits_of(history, query)
@@ -181,6 +188,14 @@ class _Walk:
                     degrees[parent] -= 1
                     if degrees[parent] == 1:
                         stack.append(parent)
+
+    def path_in(self, oid: bytes) -> bytes:
+        """Returns the path that the walk follows in a commit; of several, one that exists there."""
+        paths = sorted(self._followed.get(oid, self._paths))
+        if len(paths) > 1:
+            tree = self._history.commit(oid).tree
+            paths.sort(key=lambda path: self._history.entry(tree, path.split(b"/")) is None)
+        return paths[0] if paths else b""
 
     def shows(self, oid: bytes) -> bool:
         """Whether a commit that the walk came by is listed."""

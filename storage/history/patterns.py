@@ -8,7 +8,8 @@ or can be written so that they do. Must not know what is searched.
 An expression matches UTF-8 characters, and each other byte counts as one character. An expression
 that names bytes beyond ASCII, such as `[\\x80-\\xff]`, matches bytes.
 
-Whatever runs, the same texts match, from the same byte on; ends and groups are not asked for.
+Whatever runs, the same texts match, from the same byte on. Ends serve only for display, and groups
+are not asked for.
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ class Match(Protocol):
 
     def start(self) -> int:
         """Returns the offset of the match's first byte."""
+
+    def end(self) -> int:
+        """Returns the offset after the match's last byte."""
 
 
 class Pattern(Protocol):
@@ -122,9 +126,13 @@ def sees_line_ends(source: bytes) -> bool:
 
 class _At(NamedTuple):
     place: int
+    size: int
 
     def start(self) -> int:
         return self.place
+
+    def end(self) -> int:
+        return self.place + self.size
 
 
 class _AnyCase(NamedTuple):
@@ -132,7 +140,7 @@ class _AnyCase(NamedTuple):
 
     def search(self, text: bytes, /) -> Match | None:
         place = find_in_any_case(self.wanted, text)
-        return None if place < 0 else _At(place)
+        return None if place < 0 else _At(place, len(self.wanted))
 
 
 class _OfCharacters:
@@ -169,10 +177,12 @@ class _OfCharacters:
         decoded, match = characters(text), None
         if text.isascii() or self._has_odd_cases(text) or not self._for_unicode:
             match = self._known.search(decoded)
-            return match and _At(byte_count(decoded[: match.start()]))
+            return match and _At(byte_count(decoded[: match.start()]), byte_count(match[0]))
         encoded = decoded.encode("utf-8", "surrogatepass")  # RE2 would skip invalid bytes
-        found = self._for_unicode.search(encoded)
-        return found and _At(byte_count(encoded[: found.start()].decode("utf-8", "surrogatepass")))
+        if (found := self._for_unicode.search(encoded)) is None:
+            return None
+        parts = encoded[: found.start()], encoded[found.start() : found.end()]
+        return _At(*(byte_count(part.decode("utf-8", "surrogatepass")) for part in parts))
 
 
 def for_re2(source: bytes, *, ignore_case: bool, classes: _Classes = _OF_BYTES) -> Pattern | None:

@@ -6,6 +6,7 @@ of a query, named like their keys in [api]; an answer that was cut names that ke
 
 from __future__ import annotations
 
+import fnmatch
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,11 +22,11 @@ from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.letter_case import find_in_any_case
+from quorepo.storage.history.letter_case import characters, find_in_any_case
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
-from quorepo.storage.history.search import Match, search
+from quorepo.storage.history.search import Match, Position, search
 from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
@@ -74,6 +75,18 @@ class Log(Query[Page[bytes]]):
 
     def answer(self, history: History) -> Page[bytes]:
         return _page(log_walk.commits_of(history, self.query), self.offset, self.limit)
+
+
+class LogWithPaths(Query[Page[tuple[bytes, bytes]]]):
+    """The query for one page of a log, with the path that the followed file has in each commit."""
+
+    label = "log"
+    query: log_walk.LogQuery
+    offset: int
+    limit: int
+
+    def answer(self, history: History) -> Page[tuple[bytes, bytes]]:
+        return _page(log_walk.commits_with_paths(history, self.query), self.offset, self.limit)
 
 
 class Count(Query[int]):
@@ -381,6 +394,8 @@ class Search(Query[Page[Match]]):
     matches_max: int
     search_bytes_max: int
     search_cpu_s: float
+    after: Position = (b"", 0)
+    with_context: bool = False
 
     def answer(self, history: History) -> Page[Match]:
         budget_s = self.search_cpu_s
@@ -401,6 +416,8 @@ class Search(Query[Page[Match]]):
                     self.search_bytes_max,
                     budget,
                     each_line=self.regular_expression and sees_line_ends(self.pattern),
+                    after=self.after,
+                    with_context=self.with_context,
                 )
         except CpuTimeSpent:
             raise LimitExceeded(
@@ -415,24 +432,38 @@ class Search(Query[Page[Match]]):
 
 
 class NamedFiles(Query[Page[bytes]]):
-    """The query for the files below a folder whose paths contain all `words`, ignoring case."""
+    """The query for the files below a folder whose paths contain all `words`, ignoring case.
+
+    A word with `*`, such as `*.md`, may also match a path's whole last components.
+    """
 
     label = "named_files"
     tree: bytes
     folder: bytes
     words: list[bytes]
     limit: int
+    after: bytes = b""  # the last path of the previous page
 
     def answer(self, history: History) -> Page[bytes]:
         return _page_of_paths(self._paths(history), self.limit, len)
 
     def _paths(self, history: History) -> Iterator[bytes]:
         wanted = PathFilter([self.folder] if self.folder else [])
-        for entry in list_tree(history, self.tree, recursive=True, with_folders=True):
+        entries = list_tree(history, self.tree, recursive=True, with_folders=True, after=self.after)
+        for entry in entries:
             history.spend()
             is_candidate = entry.is_blob and wanted.matches(entry.path)
-            if is_candidate and all(find_in_any_case(word, entry.path) >= 0 for word in self.words):
+            if is_candidate and all(_has_word(entry.path, word) for word in self.words):
                 yield entry.path
+
+
+def _has_word(path: bytes, word: bytes) -> bool:
+    if find_in_any_case(word, path) >= 0:
+        return True
+    if b"*" not in word:
+        return False
+    pattern = characters(word).replace("[", "[[]").replace("?", "[?]")  # these occur in names
+    return fnmatch.fnmatchcase(f"/{characters(path).casefold()}", f"*/{pattern.casefold()}")
 
 
 class Fsck(Query[Findings]):
