@@ -60,8 +60,8 @@ class Links(Struct, frozen=True):
         if target and (lines := _LINES.fullmatch(name)):
             is_plain |= path.lower().encode().endswith(MARKDOWN_ENDINGS)
             fragment = f"L{lines[1]}"
-            if lines[2]:  # a server never sees the fragment
-                kept.append(f"lines={lines[1]}-{lines[2]}")
+            # A server never sees the fragment.
+            kept.append(f"lines={lines[1]}-{lines[2]}" if lines[2] else f"lines={lines[1]}")
         elif fragment and not path and name in anchors:
             fragment = ID_PREFIX + quote(name)
         else:  # every anchor also exists in lower case

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import re
 
 from aiohttp import web
 
@@ -14,18 +13,22 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.rpc.edge.web.commit_summaries import Summary
-from quorepo.rpc.edge.web.file_texts import FileTexts, Text, is_markdown
+from quorepo.rpc.edge.web.file_texts import Code, FileTexts, Text, is_markdown
 from quorepo.rpc.edge.web.ignored_commits import IGNORE_FILE, ignored_commits
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.last_commits import LastCommits, summaries
+from quorepo.rpc.edge.web.line_marks import Marks, lines_text
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.rpc.edge.web.spots import LINK_MODE, PICTURE_BYTES_MAX, Spot, Spots
 from quorepo.storage.history import streams
 from quorepo.storage.history.blame import BlamedLines
+from quorepo.storage.history.file_lines import Replaced, ReplacedLines
 from quorepo.storage.packs.packfile import BLOB, TREE
 
+_LINE_MAX = 10**9
 _KEPT_BYTES = 8 * 1024 * 1024
+_FOCUSABLE_HUNKS_MAX = 50
 _HUNK_BYTES = 700
 _PATH_BYTES_MAX = 12 * 1024 * 1024  # of all hunks together: 300 bytes for each path
 
@@ -58,22 +61,30 @@ class FilePages:
         if spot.entry.type == TREE:  # a document's link does not tell a folder from a file
             return page.redirect(spot.url("tree"))
 
+        marks = Marks.of(page, "blob")
+        shows_pointer = bool(spot.pointer) and page.param("lfs") == "false"
+        if shows_pointer:
+            spot = await self.history.read(page.view, spot.as_pointer, small=True)
+
         text = Text()
         followed = None
         submodule = None
         if spot.entry.mode == LINK_MODE:
             followed = await self.history.read(page.view, spot.followed, small=True)
         elif spot.entry.type == BLOB:
-            text = await self.texts.read(spot, forces_text=bool(page.param("text")))
+            text = await self._start(spot, marks)
         else:
             submodule = await self.history.read(page.view, spot.submodule)
 
-        # Pictures and documents are rendered, unless `?plain` asks for the text that they have.
-        wants_source = bool(page.param("plain") and text.content)
+        # Pictures and documents are rendered, unless the URL asks for the text that they have.
+        wants_source = bool(text.content) and bool(
+            page.param("plain") or shows_pointer or _names_a_line(marks)
+        )
         has_picture = bool(spot.picture_type) and 0 < spot.size <= PICTURE_BYTES_MAX
         is_picture = has_picture and not wants_source and text.obstacle != "missing"
         document = None if wants_source else await self.texts.document(spot, text)
         is_code = text.content and not (is_picture or document)
+        is_as_stored = not (spot.pointer or shows_pointer or "text" in marks.options)
 
         return await page.render(
             "file.html",
@@ -83,27 +94,36 @@ class FilePages:
             text=text,
             followed=followed,
             submodule=submodule,
-            marked=_marked_lines(page),
+            marks=marks,
+            shows_pointer=shows_pointer,
+            has_blame=text.has_blame and is_as_stored and self._is_small(spot),
             is_picture=is_picture,
             has_preview=has_picture or is_markdown(spot),
             document=document,
-            code=await self.texts.code(spot, text) if is_code else None,
+            code=await self._part(spot, text, marks) if is_code else None,
         )
 
     async def blame(self, page: RepositoryPage) -> web.StreamResponse:
-        """Serves a file's blame. `?ignore_revs=0` turns `.git-blame-ignore-revs` off."""
+        """Serves a file's blame. `?ignore_revs=0` turns `.git-blame-ignore-revs` off.
+
+        `?before=N` redirects to the blame before the change that wrote line N.
+        """
         spot = await self.spots.or_detour(page)
         if isinstance(spot, str):
             return page.redirect(spot)
         is_file = spot.entry.type == BLOB and spot.entry.mode != LINK_MODE and not spot.pointer
-        text = await self.texts.read(spot) if is_file else Text()
-        if not text.has_blame:  # the file's page says why
-            return page.redirect(spot.url("blob"))
+        marks = Marks.of(page, "blame")
+        if is_file and self._is_small(spot) and (line := page.number("before", 0, _LINE_MAX)):
+            return page.redirect(await self._url_before(spot, line, marks))
 
-        code = await self.texts.code(spot, text)
+        text = await self._start(spot, marks) if is_file else Text()
+        if not text.has_blame:  # the file's page says why
+            return page.redirect(marks.url(spot, "blob"))
+
+        code = await self._part(spot, text, marks)
         listed = await self.history.read(page.view, lambda history: ignored_commits(history, spot))
         is_ignoring = page.param("ignore_revs") != "0"
-        hunks = await self._hunks(spot, len(code.lines), listed if is_ignoring else [])
+        hunks = await self._hunks(spot, code.numbers, listed if is_ignoring else [])
 
         return await page.render(
             "blame.html",
@@ -112,20 +132,54 @@ class FilePages:
             text=text,
             has_preview=bool(spot.picture_type) or is_markdown(spot),
             code=code,
+            marks=marks,
             hunks=hunks,
+            has_many_hunks=len(hunks) > _FOCUSABLE_HUNKS_MAX,
             ignore_file=IGNORE_FILE if listed else b"",
             is_ignoring=is_ignoring,
         )
 
-    async def _hunks(self, spot: Spot, line_count: int, ignored: list[bytes]) -> _Hunks:
+    def _is_small(self, spot: Spot) -> bool:
+        return spot.size <= self.api.blame_file_bytes_max
+
+    async def _start(self, spot: Spot, marks: Marks) -> Text:
+        forces_text = "text" in marks.options
+        return await self.texts.read(spot, forces_text=forces_text, for_line=_names_a_line(marks))
+
+    async def _part(self, spot: Spot, start: Text, marks: Marks) -> Code:
+        """Returns the part of a file that begins at `?from=`, or else has the first marked line."""
+        first_line = spot.page.number("from", 0, _LINE_MAX)
+        return await self.texts.part(spot, start, first_line, marks.lines.start)
+
+    async def _url_before(self, spot: Spot, line: int, marks: Marks) -> str:
+        """Returns the URL of the blame that marks what a line's change replaced.
+
+        It costs a diff, so it is computed for the link that is followed and not for every hunk.
+        """
+        page, api = spot.page, self.api
+        query = ReplacedLines(spot.commit, spot.entry.path, line, api.blame_file_bytes_max)
+        found: Replaced = await self.history.ask(
+            page.view, ReplacedLines, lambda _: query, lambda _, got: got, api.read_timeout_s
+        )
+
+        first = max(1, found.first_line)
+        lines = lines_text(first, first + max(1, found.line_count) - 1)
+        added = "" if found.line_count else "after" if found.first_line else "before"
+        url = page.url(
+            "blame", found.commit.hex(), found.path, **marks.options, lines=lines, added=added
+        )
+        return f"{url}#L{max(1, found.closest_line)}"
+
+    async def _hunks(self, spot: Spot, numbers: range, ignored: list[bytes]) -> _Hunks:
         """Returns a file's blame hunks with their commits. Raises LimitExceeded, Unavailable."""
         view, api, entry = spot.page.view, self.api, spot.entry
-        key = view.repository_id, spot.commit, entry.path, bool(ignored)  # the commit has the list
+        # The commit determines the list of ignored commits.
+        key = view.repository_id, spot.commit, entry.path, numbers, bool(ignored)
         if (kept := self._blames.get(key)) is not None:
             return kept
         limits = api.blame_lines_max, api.blame_file_bytes_max
         asked = streams.Blame(
-            spot.commit, entry.oid, entry.path, 1, line_count, *limits, ignored=ignored
+            spot.commit, entry.oid, entry.path, numbers[0], numbers[-1], *limits, ignored=ignored
         )
         parts = self.history.stream(view, streams.Blame, lambda _: asked, api.read_timeout_s)
         found, path_bytes = [], 0
@@ -145,8 +199,5 @@ class FilePages:
         return hunks
 
 
-def _marked_lines(page: RepositoryPage) -> range:
-    """The lines of `?lines=2-4`."""
-    found = re.fullmatch(r"([0-9]{1,9})-([0-9]{1,9})", page.param("lines"))
-    first, last = sorted(map(int, found.groups())) if found else (0, 0)
-    return range(first, last + 1)
+def _names_a_line(marks: Marks) -> bool:
+    return bool(marks.lines or marks.page.param("from"))

@@ -13,6 +13,7 @@ from collections.abc import Hashable
 
 from markupsafe import Markup
 
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
@@ -20,10 +21,12 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.web.diff_rows import Colours, excerpts_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.line_marks import Marks
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
 from quorepo.storage.history.charsets import charset_of, readable_charset
 from quorepo.storage.history.diff_pages import FileDiff
+from quorepo.storage.history.file_lines import LinesFrom
 from quorepo.storage.history.history_source import UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
 from quorepo.storage.markup.invisible import has_invisible
@@ -40,6 +43,8 @@ _READ_BYTES_MAX = 8 * 1024 * 1024
 _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
+_PART_STEP = 1000  # a later part begins at a multiple, so that nearby marks share its cached HTML
+_LINES_BEFORE = 15  # a marked line; even the longest ones leave room for it on the page
 _CPU_S = 1.5
 _PAUSE_S = 60.0  # after a document or a diff got no answer; the workers may only have been busy
 _KEPT_BYTES = 16 * 1024 * 1024
@@ -47,7 +52,7 @@ _KEPT_BYTES = 16 * 1024 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Text:
-    """The first part of a file's text, which a web page shows.
+    """The part of a file's text that a web page shows.
 
     If the text cannot be shown, `obstacle` gives the reason: "large", "binary" or "missing".
     """
@@ -58,6 +63,7 @@ class Text:
     charset: str = "utf-8"  # empty: unknown
     has_crlf: bool = False
     has_invisible: bool = False
+    first_line: int = 1
 
     @property
     def has_blame(self) -> bool:
@@ -71,23 +77,44 @@ class Text:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Code:
-    """A source file rendered as HTML, line by line."""
+    """A source file, or a part of a large one, rendered as HTML line by line."""
 
     lines: list[str]
     language: str
-    is_cut: bool
+    first_line: int
+    has_more: bool  # lines after these
+    has_cut_lines: bool
+    has_invisible: bool
 
-    def numbered(
-        self, first: int = 1, count: int = _SHOWN_LINES_MAX, marked: range = range(0)
-    ) -> Markup:
-        """Renders numbered lines as HTML. A template would take ten times as long."""
-        mark = ' class="marked"'
+    @property
+    def numbers(self) -> range:
+        return range(self.first_line, self.first_line + len(self.lines))
+
+    @property
+    def is_part(self) -> bool:
+        return self.first_line > 1 or self.has_more
+
+    @property
+    def earlier_line(self) -> int:
+        """The first line of the part before this one."""
+        return max(1, self.first_line - _PART_STEP)
+
+    def numbered(self, numbers: range, marks: Marks) -> Markup:
+        """Renders some lines with their numbers. A template would take ten times as long.
+
+        The first marked line gets the focus, so a URL without a fragment scrolls there too.
+        """
+        marked, mark = marks.lines, ' class="marked"'
+        focused = marked[0] if marked else 0
+        links = marks.number_links(numbers)
+        lines = self.lines[numbers.start - self.first_line : numbers.stop - self.first_line]
         rows = [
             f'<div id="L{number}"{mark if number in marked else ""}>'
-            f'<a href="#L{number}" tabindex="-1">{number}</a>{line}\n</div>'
-            for number, line in enumerate(self.lines[first - 1 : first - 1 + count], first)
+            f'<a href="{link.replace("&", "&amp;")}" tabindex="-1"'
+            f"{' autofocus' if number == focused else ''}>{number}</a>{line}\n</div>"
+            for number, link, line in zip(numbers, links, lines, strict=True)
         ]
-        return Markup("".join(rows))  # noqa: S704  every line has passed `code_html`
+        return Markup("".join(rows))  # noqa: S704  lines have passed `code_html`, and links `quote`
 
 
 def is_markdown(spot: Spot) -> bool:
@@ -98,8 +125,14 @@ class FileTexts:
     """Reads files for web pages, and renders them as highlighted code or Markdown."""
 
     def __init__(
-        self, history: HistoryReads, lfs_files: LfsFiles, memory: MemoryCaches, states: States
+        self,
+        history: HistoryReads,
+        lfs_files: LfsFiles,
+        memory: MemoryCaches,
+        states: States,
+        api: ApiSection,
     ) -> None:
+        self._api = api
         self._history = history
         self._lfs_files = lfs_files
         self._states = states
@@ -108,12 +141,16 @@ class FileTexts:
         self._documents: KeptAnswers[str] = KeptAnswers(memory, _KEPT_BYTES // 2)
         self._paused_until: KeptAnswers[float] = KeptAnswers(memory, _KEPT_BYTES // 16)
 
-    async def read(self, spot: Spot, *, forces_text: bool = False) -> Text:
-        """Reads a file's text; for an LFS pointer, that of its LFS file. Raises DamagedPack."""
+    async def read(self, spot: Spot, *, forces_text: bool = False, for_line: bool = False) -> Text:
+        """Reads the start of a file's text; for an LFS pointer, that of its LFS file.
+
+        `for_line`: a link names a line, so any file that a search reads is small enough. Raises
+        DamagedPack.
+        """
         text_of = functools.partial(_text_of, forces_text=forces_text)
         view, pointer = spot.page.view, spot.pointer
         if pointer is None:
-            if spot.size > _READ_BYTES_MAX:
+            if spot.size > max(_READ_BYTES_MAX, self._api.search_bytes_max if for_line else 0):
                 return Text("large")
             return await self._states.in_thread(
                 lambda: text_of(start_of(view.packs, spot.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
@@ -126,9 +163,51 @@ class FileTexts:
             pieces = [piece async for piece in file.pieces(0, _SHOWN_BYTES_MAX + 1)]
         return text_of(b"".join(pieces))
 
-    async def code(self, spot: Spot, text: Text) -> Code:
+    async def part(self, spot: Spot, start: Text, first_line: int, line: int) -> Code:
+        """Returns the code from `first_line`, or if that is 0, a part that has `line`.
+
+        `start` comes from `read`. It is also the result for a line that the file lacks, and for an
+        LFS file.
+        """
+        if first_line > 1 and not spot.pointer:
+            later = await self._text_from(spot, start, first_line)
+            return await self._code_of(spot, later if later.content else start)
+
+        beginning = await self._code_of(spot, start)
+        if first_line or spot.pointer or not beginning.has_more or line < beginning.numbers.stop:
+            return beginning
+
+        near = max(1, line - _LINES_BEFORE)
+        for first in (near - (near - 1) % _PART_STEP, near):
+            text = await self._text_from(spot, start, first)
+            if line < first + len(text.lines):
+                code = await self._code_of(spot, text)
+                if line in code.numbers:
+                    return code
+            elif not text.is_cut:
+                break
+        return beginning
+
+    async def _text_from(self, spot: Spot, start: Text, first_line: int) -> Text:
+        # One character too many shows that a line is truncated, and each has up to four bytes.
+        limits = 4 * (_LINE_LENGTH_MAX + 2), _SHOWN_BYTES_MAX
+        query = LinesFrom(spot.entry.oid, start.charset or "utf-8", first_line, *limits)
+
+        def finish(_: object, content: bytes) -> Text:
+            return dataclasses.replace(_decoded(content, ""), first_line=first_line)
+
+        view, timeout_s = spot.page.view, self._api.read_timeout_s
+        return await self._history.ask(view, LinesFrom, lambda _: query, finish, timeout_s)
+
+    async def _code_of(self, spot: Spot, text: Text) -> Code:
         """Returns a file's lines as HTML, highlighted if a worker manages that in time."""
-        key = spot.entry.oid, spot.entry.name
+        key = (
+            spot.entry.oid,
+            spot.entry.name,
+            spot.pointer is None,
+            text.first_line,
+            len(text.content),
+        )
         if (kept := self._code.get(key)) is not None:
             return kept
         whole = text.lines
@@ -139,7 +218,14 @@ class FileTexts:
         marked = found.lines or await self._states.in_thread(lambda: list(map(code_html, lines)))
         ends = list(itertools.accumulate(map(len, marked)))
         marked = marked[: bisect.bisect(ends, HTML_LENGTH_MAX)]
-        code = Code(marked, found.language, text.is_cut or lines[: len(marked)] != whole)
+        code = Code(
+            marked,
+            found.language,
+            text.first_line,
+            has_more=text.is_cut or len(marked) < len(whole),
+            has_cut_lines=lines[: len(marked)] != whole[: len(marked)],
+            has_invisible=text.has_invisible,
+        )
         if answer:
             self._code.keep(key, code, sum(map(len, marked)) + 60 * len(marked))
         return code
@@ -198,10 +284,14 @@ def _text_of(content: bytes, *, forces_text: bool) -> Text:
             return Text("binary")
         if charset in (None, "utf-8"):  # the rest may still be invalid
             charset = charset_of(start.replace(b"\0", b" "), is_whole=not is_cut)
+    return _decoded(content, charset or "")
 
+
+def _decoded(content: bytes, charset: str) -> Text:
+    start, is_cut = content[:_SHOWN_BYTES_MAX], len(content) > _SHOWN_BYTES_MAX
     decoder = codecs.getincrementaldecoder(charset or "utf-8")("backslashreplace")
     text = decoder.decode(start, not is_cut).removeprefix("\ufeff")
     if is_cut:
         text = text[: text.rfind("\n") + 1] or text
     shown = text.replace("\r\n", "\n")
-    return Text("", shown, is_cut, charset or "", "\r\n" in text, has_invisible(shown))
+    return Text("", shown, is_cut, charset, "\r\n" in text, has_invisible(shown))

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
-from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of, summary_of
+from quorepo.rpc.edge.web.commit_summaries import listed_summary_of, summary_of
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared, place_of
 from quorepo.rpc.edge.web.diff_pictures import diff_pictures
 from quorepo.rpc.edge.web.diff_rows import diff_rows
@@ -31,7 +31,7 @@ from quorepo.storage.history.diff_pages import PageOfDiff
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.history.log_walk import LogQuery
-from quorepo.storage.history.queries import Diverging, Log, Page
+from quorepo.storage.history.queries import Diverging, LogWithPaths, Page
 
 _COMMITS = 40  # of a page
 _NUMBER_MAX = 10**7  # of a page, and of a file in a diff
@@ -179,14 +179,20 @@ class HistoryPages:
     ) -> dict[str, Any]:
         """The values for the macros of `commit_list.html`."""
         number = max(1, page.number("page", 1, _NUMBER_MAX))
-        job = Log(query, (number - 1) * _COMMITS, _COMMITS)
+        job = LogWithPaths(query, (number - 1) * _COMMITS, _COMMITS)
 
-        def finish(history: History, found: Page[bytes]) -> Page[Summary]:
-            return Page([listed_summary_of(history, oid) for oid in found.items], found.more)
+        def finish(history: History, found: Page[tuple[bytes, bytes]]) -> dict[str, Any]:
+            commits = [listed_summary_of(history, oid) for oid, _ in found.items]
+            paths = dict(found.items)
+            return {
+                "commits": commits,
+                "followed": paths,
+                "has_older": found.more,
+                "number": number,
+            }
 
         timeout_s = self._api.read_timeout_s
-        found = await self._history.ask(view, Log, lambda _: job, finish, timeout_s)
-        return {"commits": found.items, "has_older": found.more, "number": number}
+        return await self._history.ask(view, LogWithPaths, lambda _: job, finish, timeout_s)
 
     async def _diff(
         self,

@@ -118,6 +118,24 @@ class RepositoryPage(Page):
         """Returns the URL of another page of this repository."""
         return self.urls.repository(self.path, *parts, **query)
 
+    def url_at(self, route: str, revision: bytes | str, path: bytes) -> str:
+        """Returns the URL of a path's page at another revision, which may lack that path."""
+        return self.url(route, revision, path, nearest="1" if path and route != "commits" else "")
+
+    def tab_url(self, tab: str, revision: bytes) -> str:
+        """Returns the URL of a tab that keeps the revision; an empty one is the default branch."""
+        if not revision or revision == default_name(self.view):
+            return self.url("" if tab == "code" else tab)
+        if tab in ("code", "commits", "lfs"):
+            return self.url("tree" if tab == "code" else tab, revision)
+        return self.url(tab, rev=revision)
+
+    @property
+    def kept_revision(self) -> bytes:
+        """The `?rev=` that a page without a revision of its own passes on to the other tabs."""
+        revision = self.param_bytes("rev").strip()
+        return b"" if b".." in revision else revision  # no ref has it, and a browser would go up
+
     def source_comparison_url(self, revision: bytes) -> str:
         """Returns the URL that compares a fork's revision with its source's default branch.
 

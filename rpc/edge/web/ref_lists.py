@@ -15,6 +15,7 @@ from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.objects import normal_path
 from quorepo.rpc.edge.reads.ref_changes import LoggedChange, Start, are_forced, logged_changes
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
@@ -34,6 +35,7 @@ from quorepo.storage.history.revisions import peel
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 _BRANCHES, _TAGS = b"refs/heads/", b"refs/tags/"
+_VIEWS = ("blob", "blame", "commits", "lfs")
 _ROWS = 50  # of a page
 _SORTED_MAX = 5000  # more tags keep the order of their bytes, which costs nothing
 _NUMBER_MAX = 2**62
@@ -72,8 +74,11 @@ class RefLists:
     async def refs(self, prefix: bytes, page: RepositoryPage) -> web.Response:
         """Serves the list of the branches or the tags whose names contain `?q=`.
 
-        `?sort=date` puts the branch with the newest commit first.
+        `?sort=date` puts the branch with the newest commit first. With `?view=` and `?path=`, which
+        the revision chooser sets, each name leads to that page of that path.
         """
+        route = page.param("view") if page.param("view") in _VIEWS else ""
+        path = normal_path(page.param_bytes("path"))
         sort = "date" if prefix == _BRANCHES and page.param("sort") == "date" else ""
         view, wanted = page.view, page.param_bytes("q").strip()
         number = max(1, page.number("page", 1, _NUMBER_MAX // _ROWS))
@@ -95,6 +100,9 @@ class RefLists:
             total=count,
             number=number,
             sort=sort,
+            route=route or "tree",
+            path=path,
+            kept={"view": route, "path": path, "rev": page.kept_revision},
             wanted=wanted,
         )
 

@@ -3,33 +3,52 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiohttp import web
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
-from quorepo.rpc.edge.reads.objects import normal_path
+from quorepo.rpc.edge.reads.objects import entry_at, normal_path
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.rpc.edge.web.spots import picture_type_of
+from quorepo.rpc.edge.web.spots import pointer_of
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import NamedFiles, Page, Search
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.search import Match
-from quorepo.storage.markup.links import MARKDOWN_ENDINGS
 
 _KINDS = {"text": "Text", "regex": "Regular expression", "names": "File names"}
+_FIELDS = ("q", "in", "rev", "path", "case")  # of the form
 _FOUND_MAX = 200
 _WORDS_MAX = 16
+_LINE_MAX = 10**9
 _SHOWN_LENGTH = 120  # before a match, and after it
 
 
+class _Hit(NamedTuple):
+    """A matching line's number, and the text around its first match."""
+
+    number: int
+    before: str
+    match: str
+    after: str
+
+
+class _File(NamedTuple):
+    path: bytes
+    hits: list[_Hit]  # none in a search for names
+    is_pointer: bool = False  # of an LFS file
+
+
 class SearchPage:
-    """Serves a repository's file search: `search?q=TEXT&in=KIND&rev=REV&path=FOLDER&case=on`."""
+    """Serves a repository's file search: `search?q=TEXT&in=KIND&rev=REV&path=FOLDER&case=on`.
+
+    A later page adds `at=COMMIT&after=PATH&line=N`, so a push in between makes it skip nothing.
+    """
 
     def __init__(self, history: HistoryReads, reads: Reads, api: ApiSection) -> None:
         self._history = history
@@ -51,9 +70,11 @@ class SearchPage:
         status = 200
         if page.param_bytes("q").strip() and not is_empty:
             try:
-                values["found"] = await self._found(page, rev)
+                values |= await self._results(page, rev)
             except (InvalidArgument, LimitExceeded, NotFound) as error:
                 values["problem"], status = error, 404 if isinstance(error, NotFound) else 400
+                if error.metadata.get("missing") == "revision":
+                    values["at"] = None  # the tabs must not keep it
         return await page.render(
             "search.html",
             status,
@@ -61,74 +82,101 @@ class SearchPage:
             choices=choices,
             rev=rev,
             is_empty=is_empty,
-            is_rendered=_is_rendered,
             **values,
         )
 
-    async def _found(self, page: RepositoryPage, rev: bytes) -> Page[Any]:
-        """Runs the search. Items are (path, [(line number, text before, match, text after)])."""
-        view, text, kind = page.view, page.param_bytes("q"), page.param("in", "text")
+    async def _results(self, page: RepositoryPage, rev: bytes) -> dict[str, Any]:
+        """Runs the search, and returns the template's values for one page of results."""
+        view, kind = page.view, page.param("in", "text")
         if kind not in _KINDS:
             raise InvalidArgument(f"'in' must be one of {', '.join(_KINDS)}")
-        at = await self._commits.named(view, rev, may_write=page.may_write)
+
+        commit = tip = (await self._commits.named(view, rev, may_write=page.may_write)).commit
+        if (pinned := page.param_bytes("at")) and pinned != tip.hex().encode():
+            commit = (await self._commits.named(view, pinned, may_write=page.may_write)).commit
+
         folder = normal_path(page.param_bytes("path").strip().strip(b"/"))
-        if kind == "names":
-            return await self._names(view, at.commit, folder, text.split())
+        tree = await self._history.read(
+            view, lambda history: _root_with(history, commit, folder, rev), small=True
+        )
+        find = self._names if kind == "names" else self._lines
+        found = await find(page, tree, folder)
+
+        form = {name: page.param_bytes(name) for name in _FIELDS}
+        next_url = ""
+        if found.more:
+            path, hits, _ = found.items[-1]
+            line = hits[-1].number if hits else ""
+            next_url = page.url("search", **form, at=commit.hex(), after=path, line=line)
+        return {
+            "found": found,
+            "has_moved": commit != tip,
+            "searched": rev if commit == tip else commit.hex(),
+            "first_url": page.url("search", **form) if page.param("after") else "",
+            "next_url": next_url,
+        }
+
+    async def _lines(self, page: RepositoryPage, tree: bytes, folder: bytes) -> Page[_File]:
         api = self._api
+        query = Search(
+            tree=tree,
+            pattern=page.param_bytes("q"),
+            regular_expression=page.param("in") == "regex",
+            ignore_case=not page.param("case"),
+            paths=[folder] if folder else [],
+            matches_max=min(_FOUND_MAX, api.search_matches_max),
+            search_bytes_max=api.search_bytes_max,
+            search_cpu_s=api.search_cpu_s,
+            after=(page.param_bytes("after"), page.number("line", 0, _LINE_MAX)),
+            with_context=True,
+        )
 
-        def prepare(history: History) -> Search:
-            return Search(
-                tree=history.root_of(at.commit)[1],
-                pattern=text,
-                regular_expression=kind == "regex",
-                ignore_case=not page.param("case"),
-                paths=[folder] if folder else [],
-                matches_max=min(_FOUND_MAX, api.search_matches_max),
-                search_bytes_max=api.search_bytes_max,
-                search_cpu_s=api.search_cpu_s,
-            )
+        def finish(history: History, found: Page[Match]) -> Page[_File]:
+            files = itertools.groupby(found.items, lambda match: (match.path, match.oid))
+            items = [
+                _File(path, list(map(_hit_of, matches)), pointer_of(history, oid) is not None)
+                for (path, oid), matches in files
+            ]
+            has_more = found.truncated_by == "matches_max"
+            return Page(items, has_more, "" if has_more else found.truncated_by)
 
-        def finish(_: History, found: Page[Match]) -> Page[Any]:
-            size = 0 if kind == "regex" else len(text)  # nobody knows where an expression ends
-            files = itertools.groupby(found.items, lambda match: match.path)
-            items = [(path, [_around(one, size) for one in matches]) for path, matches in files]
-            return Page(items, truncated_by=found.truncated_by)
+        return await self._history.ask(
+            page.view, Search, lambda _: query, finish, api.read_timeout_s
+        )
 
-        return await self._history.ask(view, Search, prepare, finish, api.read_timeout_s)
-
-    async def _names(
-        self, view: RepositoryView, commit: bytes, folder: bytes, words: list[bytes]
-    ) -> Page[Any]:
+    async def _names(self, page: RepositoryPage, tree: bytes, folder: bytes) -> Page[_File]:
+        words = page.param_bytes("q").split()
         if len(words) > _WORDS_MAX:
             raise InvalidArgument(f"a file name search accepts at most {_WORDS_MAX} words")
+        query = NamedFiles(tree, folder, words, _FOUND_MAX, page.param_bytes("after"))
 
-        def prepare(history: History) -> NamedFiles:
-            return NamedFiles(history.root_of(commit)[1], folder, words, _FOUND_MAX)
+        def finish(_: History, found: Page[bytes]) -> Page[_File]:
+            return Page([_File(path, []) for path in found.items], found.more)
 
-        def finish(_: History, found: Page[bytes]) -> Page[Any]:
-            items: list[Any] = [(path, []) for path in found.items]
-            return Page(items, truncated_by="matches_max" if found.more else "")
-
-        return await self._history.ask(view, NamedFiles, prepare, finish, self._api.read_timeout_s)
-
-
-def _is_rendered(path: bytes) -> bool:
-    """Whether the file's page has numbered lines only with `?plain=1`."""
-    return path.lower().endswith(MARKDOWN_ENDINGS) or bool(picture_type_of(path))
+        return await self._history.ask(
+            page.view, NamedFiles, lambda _: query, finish, self._api.read_timeout_s
+        )
 
 
-def _around(match: Match, size: int) -> tuple[int, str, str, str]:
-    line, start = match.line.removesuffix(b"\r"), match.column - 1
-    if start >= len(line):  # beyond the part of a long line that the search returns
-        start = size = 0
-    before, after = _decoded(line[:start]), _decoded(line[start + size :])
-    return (
+def _root_with(history: History, commit: bytes, folder: bytes, rev: bytes) -> bytes:
+    """Returns a commit's tree. Raises NotFound if it lacks the folder."""
+    root = history.root_of(commit)[1]
+    try:
+        entry_at(history, root, folder)
+    except NotFound:
+        step = "write a folder's path without wildcards" if b"*" in folder else "check its spelling"
+        raise NotFound(f"{shown(rev)} has no folder {shown(folder)}", next_step=step) from None
+    return root
+
+
+def _hit_of(match: Match) -> _Hit:
+    assert match.around is not None
+    # The template spells out bytes that are not UTF-8.
+    before, text, after = (part.decode(errors="surrogateescape") for part in match.around)
+    after = after.removesuffix("\r")
+    return _Hit(
         match.line_number,
         "…" * (len(before) > _SHOWN_LENGTH) + before[-_SHOWN_LENGTH:],
-        _decoded(line[start : start + size]),
+        text if after else text.removesuffix("\r"),
         after[:_SHOWN_LENGTH] + "…" * (len(after) > _SHOWN_LENGTH),
     )
-
-
-def _decoded(text: bytes) -> str:
-    return text.decode(errors="surrogateescape")  # the template spells out such bytes

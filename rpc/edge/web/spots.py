@@ -80,9 +80,13 @@ class Spot:
         pointer, target = None, b""
         if entry.mode == LINK_MODE:
             target = link_target(history, entry.oid)
-        elif size in POINTER_BYTES and (pointer := parse_pointer(history.blob(entry.oid))):
+        elif size and (pointer := pointer_of(history, entry.oid)):
             size = pointer.size
         return dataclasses.replace(self, entry=entry, size=size, pointer=pointer, target=target)
+
+    def as_pointer(self, history: History) -> Spot:
+        """This LFS file's pointer as an ordinary file. Reads packs."""
+        return dataclasses.replace(self, size=history.size(self.entry.oid), pointer=None)
 
     def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
         """Walks a path as far as it exists. Returns the last entry found, and the rest."""
@@ -119,6 +123,11 @@ class Spot:
 def picture_type_of(name: bytes) -> str:
     """Returns the media type for a picture's file name; empty for any other name."""
     return _PICTURES.get(posixpath.splitext(name)[1].lower(), "")
+
+
+def pointer_of(history: History, oid: bytes) -> Pointer | None:
+    """Parses a blob as an LFS pointer; None if it is not one. Reads packs."""
+    return parse_pointer(history.blob(oid)) if history.size(oid) in POINTER_BYTES else None
 
 
 def link_target(history: History, oid: bytes) -> bytes:

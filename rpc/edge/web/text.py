@@ -32,6 +32,11 @@ def lines(value: bytes | str) -> str:
     return spelled_text(_decoded(value).replace("\r\n", "\n"))
 
 
+def field(value: bytes) -> str:
+    """The value of a hidden field, which the browser must send back as it is. It sends UTF-8."""
+    return value.decode("utf-8", "replace")
+
+
 def name(value: bytes | str) -> Markup:
     """Renders a path or a ref as `text` does, with its parts in order. It is not for attributes."""
     return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
@@ -98,6 +103,7 @@ def _moment(unix_s: float) -> datetime.datetime | None:
 FILTERS = {
     "text": text,
     "lines": lines,
+    "field": field,
     "name": name,
     "found_line": found_line,
     "short": short,

@@ -33,22 +33,23 @@ class Urls:
 
     def home(self, /, **query: Value) -> str:
         """Returns the URL of the list of repositories."""
-        return f"{self.prefix}/{_query(query)}"
+        return f"{self.prefix}/{query_of(query)}"
 
     def folder(self, folder: str, /, **query: Value) -> str:
         """Returns the URL that lists the repositories below a folder (`team/`); all if empty."""
-        return f"{self.prefix}/{quote(folder)}{_query(query)}"
+        return f"{self.prefix}/{quote(folder)}{query_of(query)}"
 
     def site(self, name: str, /, **query: Value) -> str:
         """Returns the URL of a page that belongs to no repository."""
-        return f"{self.prefix}/-/{name}{_query(query)}"
+        return f"{self.prefix}/-/{name}{query_of(query)}"
 
     def repository(self, path: str, /, *parts: str | bytes, **query: Value) -> str:
         """Returns the URL of a repository's page. Empty parts and values are left out."""
         below = "/".join(quote(part) for part in parts if part)
-        return f"{self.prefix}/{quote(path)}.git/{below}{_query(query)}"
+        return f"{self.prefix}/{quote(path)}.git/{below}{query_of(query)}"
 
 
-def _query(values: dict[str, Value]) -> str:
+def query_of(values: dict[str, Value]) -> str:
+    """Returns a URL's query with its `?`, or an empty text. Empty values are left out."""
     given = {name: value for name, value in values.items() if value not in (None, "", b"")}
     return f"?{urlencode(given, safe='/')}" if given else ""

@@ -56,7 +56,7 @@ def _repository_routes(parts: ReadPath) -> list[Route]:
     history = parts.history
     last_commits = LastCommits(history, parts.memory)
     spots = Spots(parts.visible_commits, history)
-    texts = FileTexts(history, parts.lfs_files, parts.memory, parts.states)
+    texts = FileTexts(history, parts.lfs_files, parts.memory, parts.states, api)
     heads = ComparedHeads(parts.visible_commits, parts.guard, parts.stale_reads, parts.visible_refs)
     previews = MergePreviews(history, api, parts.config.node)
     downloads = Downloads(

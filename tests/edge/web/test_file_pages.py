@@ -137,7 +137,7 @@ def test_hostile_names_have_working_links(get):
 
 def test_a_file_is_highlighted_and_has_links_to_lines_and_a_permalink(get, commits):
     page = get("blob/old/one/app.py")
-    assert re.search(r'id="L2"><a href="#L2".*t-keyword">return</span> .*>1<', page.text)
+    assert re.search(r'id="L2"><a href="\?lines=2#L2".*t-keyword">return</span> .*>1<', page.text)
     assert f"/team/shop.git/blob/{commits[0]}/app.py" in page.links()
 
 
@@ -398,7 +398,7 @@ def test_every_choice_of_a_revision_leads_to_a_page(api, get, work, path):
     work.git("tag", "folder", "main:src")
     work.git("push", "--tags", api.under_test.url(path), "main")
     for url in ("tree/main/src/new", "blob/main/src/new/file", "blame/main/src/new/file"):
-        choices = re.findall('<a class="clip" href="(.*?)"', get(f"/{path}.git/{url}").text)
+        choices = re.findall('<a class="choice" href="(.*?)"', get(f"/{path}.git/{url}").text)
         pages = [arrival(get, choice) for choice in choices]
         found = [(page.status, "the nearest folder" in page.text) for page in pages]
         assert found == [(200, False), (200, True)]

@@ -267,11 +267,11 @@ def test_a_search_finds_lines_and_names_and_says_why_it_cannot(site):
         urls = site.get(f"search?{query}").links()
         return [url.partition("/blob/")[2] for url in urls if "/blob/" in url]
 
-    assert found("q=LINE+20&path=dir") == ["main/dir/renamed", "main/dir/renamed#L21"]
+    assert found("q=LINE+20&path=dir") == ["main/dir/renamed", "main/dir/renamed?lines=21#L21"]
     assert found("q=LINE+20&case=on") == []
-    assert found("q=^go.e$&in=regex&rev=main~2") == ["main~2/gone", "main~2/gone#L1"]
+    assert found("q=^go.e$&in=regex&rev=main~2") == ["main~2/gone", "main~2/gone?lines=1#L1"]
     assert found("q=NAME+dir&in=names") == ["main/dir/renamed"]
-    assert "Only the first results" in words(site.get("search?q=short&rev=huge"))
+    assert "Next results" in words(site.get("search?q=short&rev=huge"))
     assert "unterminated subpattern" in words(site.get("search?q=(a&in=regex", 400))
 
 

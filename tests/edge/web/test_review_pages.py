@@ -144,7 +144,8 @@ def test_blame_links_to_the_version_before_a_change_across_a_rename(get, push, w
     push()
 
     [link] = re.findall('class="before"[^>]* href="([^"]*)"', get("blame/main/new").text)
-    assert html.unescape(link) == f"/{path}.git/blame/{first}/old%20name#L10"
+    link = get(html.unescape(link)).headers["Location"]
+    assert link == f"/{path}.git/blame/{first}/old%20name?lines=10#L10"
     assert blamed(get(link.partition("#")[0])) == [first] * 10
 
 

@@ -62,9 +62,9 @@ def test_a_document_can_run_nothing_and_load_nothing_from_elsewhere(text):
     ("written", "target"),
     [
         ("other.md#set-up", "/a.git/blob/main/docs/other.md#user-content-set-up"),
-        ("../src/a%20b.c#L3", "/a.git/blob/main/src/a%20b.c#L3"),
+        ("../src/a%20b.c#L3", "/a.git/blob/main/src/a%20b.c?lines=3#L3"),
         ("a.c#L2C3-L4C1", "/a.git/blob/main/docs/a.c?lines=2-4#L2"),
-        ("a.md?plain=1#L3", "/a.git/blob/main/docs/a.md?plain=1#L3"),
+        ("a.md?plain=1#L3", "/a.git/blob/main/docs/a.md?plain=1&lines=3#L3"),
         ("a.md#Set-Up", "/a.git/blob/main/docs/a.md#user-content-set-up"),
         ("..#readme", "/a.git/blob/main#readme"),
         ("#top", "#top"),

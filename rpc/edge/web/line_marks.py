@@ -1,0 +1,77 @@
+"""The marked lines of a file's page, and the links that keep them.
+
+Marks are in the query (`?lines=2-4`), because a server never sees a URL's fragment and could not
+pass it on. The fragment (`#L2`) only scrolls.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+
+from quorepo.rpc.edge.web.page import Page
+from quorepo.rpc.edge.web.spots import Spot
+from quorepo.rpc.edge.web.urls import query_of
+
+_LINES = re.compile(r"#?L?([1-9][0-9]{0,8})(?: *- *L?([1-9][0-9]{0,8}))?", re.IGNORECASE)
+_OPTIONS = {"blob": ("plain", "text", "lfs"), "blame": ("ignore_revs",)}
+
+
+def lines_text(first: int, last: int) -> str:
+    """Returns the value of `?lines=` for two ends in any order: `2-4`, or `2` for one line."""
+    return str(first) if first == last else f"{min(first, last)}-{max(first, last)}"
+
+
+@dataclasses.dataclass(frozen=True)
+class Marks:
+    """The lines that a page's URL marks, counted from 1. `lines` may be empty."""
+
+    page: Page
+    route: str
+    lines: range
+
+    @classmethod
+    def of(cls, page: Page, route: str) -> Marks:
+        """Reads `?lines=`: `2`, `2-4`, or `L2-L4` as GitHub writes it. Other text marks nothing."""
+        found = _LINES.fullmatch(page.param("lines").strip())
+        ends = [int(end) for end in found.groups() if end] if found else []
+        return cls(page, route, range(min(ends), max(ends) + 1) if ends else range(0))
+
+    @property
+    def text(self) -> str:
+        """The value of `?lines=`; empty without marks."""
+        return lines_text(self.lines[0], self.lines[-1]) if self.lines else ""
+
+    @property
+    def options(self) -> dict[str, str]:
+        """The parameters of the URL that choose how the file is shown."""
+        return {name: value for name in _OPTIONS[self.route] if (value := self.page.param(name))}
+
+    def url(self, spot: Spot, route: str, **query: str) -> str:
+        """Returns the URL of a page of the file with these marks."""
+        return spot.url(route, **query, lines=self.text) + self._fragment
+
+    def permalink(self, spot: Spot, first_line: int) -> str:
+        """Returns this page's URL with the commit's id. The page begins at `first_line`."""
+        part = {"from": str(first_line)} if first_line > 1 and not self.lines else {}
+        return spot.permalink(self.route, **self.options, **part, lines=self.text) + self._fragment
+
+    def number_links(self, numbers: range) -> list[str]:
+        """Returns the relative URL of each line's number.
+
+        It marks that line. If one line is marked already, it marks the range between the two.
+        """
+        start = self._link_start
+        if len(self.lines) != 1:
+            return [f"{start}{number}#L{number}" for number in numbers]
+        other = self.lines[0]
+        return [f"{start}{lines_text(other, n)}#L{min(other, n)}" for n in numbers]
+
+    @functools.cached_property
+    def _link_start(self) -> str:
+        return f"{query_of(dict(self.options))}{'&' if self.options else '?'}lines="
+
+    @property
+    def _fragment(self) -> str:
+        return f"#L{self.lines[0]}" if self.lines else ""
