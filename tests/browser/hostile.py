@@ -7,6 +7,7 @@ from pathlib import Path
 from support.git import WorkTree
 from support.lfs_pointers import pointer
 
+HOSTILE, EMPTY = "team/hostile", f"team/{'empty' * 16}"
 SCRIPT = "\"'><img src=x onerror=alert(1)>"
 BRANCH = "topic/<svg/onload=alert(2)>\"'#%41&" + "w" * 80
 LONG = "W" * 200

@@ -11,7 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, ConsoleMessage, Dialog, Request, sync_playwright
+from playwright.sync_api import (
+    Browser,
+    BrowserType,
+    ConsoleMessage,
+    Dialog,
+    Request,
+    sync_playwright,
+)
 from support.waiting import PATIENCE_S
 
 _AXE = Path(__file__).parents[2] / "build/browser/axe.min.js"
@@ -32,18 +39,33 @@ _RUN_AXE = """async runOnly => {
     return violations.map(({id, nodes: [first]}) => `${id}: ${first.html} ${first.failureSummary}`);
 }"""
 _OVERHANG = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+# Where the element draws the first occurrence of each of these characters.
+LEFT_EDGES = """(element, characters) => [...characters].map(character => {
+    const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), range = new Range();
+    while (!texts.nextNode().data.includes(character));
+    range.setStart(texts.currentNode, texts.currentNode.data.indexOf(character));
+    range.setEnd(texts.currentNode, range.startOffset + 1);
+    return range.getBoundingClientRect().left;
+})"""
 
 
 @contextlib.contextmanager
 def running_chromium() -> Iterator[Browser]:
     """Skips the test where Chromium or axe-core is missing."""
-    program = shutil.which("chromium")
-    if program is None or not _AXE.exists():
+    if shutil.which("chromium") is None or not _AXE.exists():
         pytest.skip("Chromium or axe-core is not there: run `make browser`")
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program, args=_FLAGS)
-        with contextlib.closing(browser):
-            yield browser
+    with (
+        sync_playwright() as playwright,
+        contextlib.closing(launch(playwright.chromium)) as browser,
+    ):
+        yield browser
+
+
+def launch(kind: BrowserType, *, keeps_pages: bool = False) -> Browser:
+    """Starts Chromium. `keeps_pages` turns on the back/forward cache, which Playwright disables."""
+    ignored = ["--disable-back-forward-cache"] if keeps_pages else []
+    program = shutil.which("chromium")
+    return kind.launch(executable_path=program, args=_FLAGS, ignore_default_args=ignored)
 
 
 class Visitor:

@@ -91,7 +91,11 @@ class SignIn:
     ) -> None:
         for name in await self._cookies.names():
             if name in page.request.cookies and name not in kept:
-                response.del_cookie(name, path=page.urls.home())
+                # Chromium's Back button shows even a `no-store` page until its cookies change. For
+                # the first page after a sign-in it overlooks one change, so we make two.
+                path = page.urls.home()
+                response.headers.add("Set-Cookie", f"{name}=ended; HttpOnly; Path={path}")
+                response.del_cookie(name, path=path)
 
     async def _signed_in(self, page: Page, identity: Identity) -> web.Response:
         cookies = await self._cookies.sealed(identity)
