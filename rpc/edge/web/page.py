@@ -124,7 +124,7 @@ class RepositoryPage(Page):
 
     def tab_url(self, tab: str, revision: bytes) -> str:
         """Returns the URL of a tab that keeps the revision; an empty one is the default branch."""
-        if not revision or revision == default_name(self.view):
+        if revision in (b"", b"HEAD", default_name(self.view)):
             return self.url("" if tab == "code" else tab)
         if tab in ("code", "commits", "lfs"):
             return self.url("tree" if tab == "code" else tab, revision)

@@ -102,7 +102,7 @@ class RefLists:
             sort=sort,
             route=route or "tree",
             path=path,
-            kept={"view": route, "path": path, "rev": page.kept_revision},
+            kept={"view": route.encode(), "path": path, "rev": page.kept_revision},
             wanted=wanted,
         )
 
