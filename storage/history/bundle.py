@@ -5,17 +5,19 @@ Owns the header (gitformat-bundle(5)); the pack is built as for a fetch. SHA-256
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.git.builder.pack_builder import build_pack
+from quorepo.storage.git.builder.pack_result import PackResult
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 
-_COPIED_BYTES = 1024 * 1024
+_COPIED_BYTES = 256 * 1024
 
 
 def write_bundle(
@@ -41,20 +43,43 @@ def write_bundle(
         version=2, wants=wants, haves=common, done=True, ofs_delta=True, thin_pack=bool(common)
     )
     try:
-        build_pack(history.reader, request, Negotiation(common=common), [], pack_path)
-        size = pack_path.stat().st_size
+        negotiation = Negotiation(common=common)
+        pack = build_pack(
+            history.reader, request, negotiation, [], pack_path, by_reference=True, checks_all=True
+        )
+        size = pack.pack_bytes
         if size > bytes_max:
             raise LimitExceeded(
                 f"the pack of this bundle has {size} bytes, api.bundle_bytes_max is {bytes_max}",
                 limit="api.bundle_bytes_max",
                 next_step="clone the repository",
             )
-        out.write(_header(history.objects.object_format, refs, common))
-        with pack_path.open("rb") as pack:
-            while chunk := pack.read(_COPIED_BYTES):
-                out.write(chunk)
+
+        object_format = history.objects.object_format
+        out.write(_header(object_format, refs, common))
+        hasher = None if pack.is_sealed else object_format.new_hash()
+        for piece in _pieces(pack, pack_path):
+            out.write(piece)
+            if hasher:
+                hasher.update(piece)
+        if hasher:
+            out.write(hasher.digest())
     finally:
         pack_path.unlink(missing_ok=True)
+
+
+def _pieces(pack: PackResult, pack_path: Path) -> Iterator[bytes]:
+    """Yields the bytes of a pack's parts, which lie in stored packs or in the file `pack_path`."""
+    with contextlib.ExitStack() as stack:
+        file = None
+        for stored, start, end in pack.parts:
+            for position in range(start, end, _COPIED_BYTES):
+                stop = min(end, position + _COPIED_BYTES)
+                if stored:
+                    yield stored.slice(position, stop)
+                else:  # these parts follow each other in the file
+                    file = file or stack.enter_context(pack_path.open("rb"))
+                    yield file.read(stop - position)
 
 
 def _header(

@@ -38,15 +38,16 @@ def build_pack(
     *,
     tips: Sequence[bytes] = (),
     by_reference: bool = False,
+    checks_all: bool = False,
     uses_tables: bool = True,
 ) -> PackResult:
     """Write the pack that answers a negotiated request to the new file `out`.
 
     `tips` and `uses_tables` are as in `select_objects`.
     `by_reference`: stored packs are named in the result instead of copied, and `out` is there only
-    if a part of the result lies in it. `progress` gets lines as git's pack-objects writes them, at
-    most one per half second. The file is removed when anything fails; it is not synced, since it is
-    thrown away after it was sent.
+    if a part of the result lies in it. The large ones are then checked only with `checks_all`.
+    `progress` gets lines as git's pack-objects writes them, at most one per half second. The file
+    is removed when anything fails; it is not synced, since it is thrown away after it was sent.
     """
     meter = _Meter(progress, clock)
     selection = select_objects(
@@ -54,7 +55,7 @@ def build_pack(
     )
     form = form_for(request, negotiation)
     # Between rewritten deltas, references would save little and could make thousands of parts.
-    form = form._replace(by_reference=by_reference and form.ofs_delta)
+    form = form._replace(by_reference=by_reference and form.ofs_delta, checks_all=checks_all)
     meter.enumerated(len(selection))
     try:
         with out.open("xb", buffering=0) as file:

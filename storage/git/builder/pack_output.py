@@ -28,6 +28,7 @@ class PackForm(NamedTuple):
     is_thin: bool = False  # a delta's base may be at the client
     ofs_delta: bool = True
     by_reference: bool = False  # the result may name byte ranges of stored packs
+    checks_all: bool = False  # with `by_reference`: no pack is left for the sender to check
 
 
 class PackOutput:

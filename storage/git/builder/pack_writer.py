@@ -47,6 +47,18 @@ def _is_small(part: PackPart) -> bool:
     return sum(ends[number] - offsets[number] for number in part.numbers()) <= _CHECKED_BYTES_MAX
 
 
+def _check_large(part: PackPart) -> None:
+    """Raises DamagedPack unless the stored bytes of a part are sound.
+
+    The hash of a whole file takes half as long as its entries' checksums. It also covers the header
+    and the trailer, which are sent as they are stored if the answer is that pack.
+    """
+    if 2 * part.count < len(part.marks):
+        part.pack.check_entries(part.numbers())
+    elif not part.pack.is_sound():
+        raise part.pack.damaged(0, "the pack or its index does not match its hash")
+
+
 class _PackWriter:
     def __init__(
         self,
@@ -76,6 +88,8 @@ class _PackWriter:
             # Only fetches are checked later. A bundle, for example, may be stored unread for years.
             if not self._form.by_reference or _is_small(part):
                 part.pack.check_entries(part.numbers())
+            elif self._form.checks_all:
+                _check_large(part)
             else:
                 unchecked.append(part.pack)
 
