@@ -60,7 +60,7 @@ def _write_tar(
     moment: int,
     comment: str,
 ) -> None:
-    archive = TarWriter(out.write, moment, comment)
+    archive = TarWriter(out.write, moment, comment, by_record=isinstance(out, gzip.GzipFile))
     for path, mode in _folders_of(prefix):
         archive.begin(path, mode)
 

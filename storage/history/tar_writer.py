@@ -11,7 +11,8 @@ from collections.abc import Callable
 from tarfile import BLOCKSIZE, LENGTH_NAME, RECORDSIZE
 
 _BUFFER_BYTES = 1 << 18  # short turns of reading and compressing are slower
-_FILE_MODES = (0o100644, 0o100755)
+_FOLDER = 0o040000
+_TEMPLATE_MODES = (0o100644, 0o100755, _FOLDER)
 _SIZE_LIMIT = 8**11  # a larger file needs an extended header
 # Places in a ustar header. The name comes first.
 _SIZE_START, _SIZE_END = 124, 135
@@ -21,12 +22,17 @@ _CHECKSUM_START, _CHECKSUM_END = 148, 154
 class TarWriter:
     """Writes entries that all have the time `moment`, in seconds since 1970."""
 
-    def __init__(self, write: Callable[[bytes], object], moment: int, comment: str) -> None:
+    def __init__(
+        self, write: Callable[[bytes], object], moment: int, comment: str, *, by_record: bool = True
+    ) -> None:
+        """With `by_record`, it writes the records one by one, as `tarfile` does, because a
+        compressor's output may depend on how its input is divided."""
+        self._by_record = by_record
         self._write = write
         self._moment = moment
         self._pending = bytearray()
         # A time beyond the field's range gives every entry an extended header.
-        blanks = {mode: self._encode(b"", mode, 0, b"") for mode in _FILE_MODES}
+        blanks = {mode: self._encode(b"", mode, 0, b"") for mode in _TEMPLATE_MODES}
         self._templates = {
             mode: _Template(blank) for mode, blank in blanks.items() if len(blank) == BLOCKSIZE
         }
@@ -37,8 +43,9 @@ class TarWriter:
     def begin(self, path: bytes, mode: int, size: int = 0, link: bytes = b"") -> None:
         """Starts an entry with git's `mode`. The caller then writes its `size` bytes."""
         template = self._templates.get(mode)
-        if template and len(path) <= LENGTH_NAME and path.isascii() and size < _SIZE_LIMIT:
-            header = template.fill(path, size)
+        name = path + b"/" if mode == _FOLDER and not path.endswith(b"/") else path
+        if template and len(name) <= LENGTH_NAME and name.isascii() and size < _SIZE_LIMIT:
+            header = template.fill(name, size)
         else:
             header = self._encode(path, mode, size, link)
 
@@ -60,12 +67,13 @@ class TarWriter:
         self._flush()
 
     def _flush(self) -> None:
-        """Writes the complete records one by one, as `tarfile` does, because a compressor's output
-        may depend on how its input is divided."""
+        """Writes the complete records."""
         pending = self._pending
         end = len(pending) - len(pending) % RECORDSIZE
-        for start in range(0, end, RECORDSIZE):
-            self._write(bytes(pending[start : start + RECORDSIZE]))
+        step = RECORDSIZE if self._by_record else end
+        with memoryview(pending) as view:
+            for start in range(0, end, step):
+                self._write(bytes(view[start : start + step]))
         del pending[:end]
 
     def _encode(self, path: bytes, mode: int, size: int, link: bytes) -> bytes:
@@ -74,7 +82,7 @@ class TarWriter:
         info.size = size
         info.mtime = self._moment
         info.uname = info.gname = "root"
-        if mode in (0o040000, 0o160000):
+        if mode in (_FOLDER, 0o160000):
             info.type, info.mode = tarfile.DIRTYPE, 0o775
         elif mode == 0o120000:
             info.type, info.mode = tarfile.SYMTYPE, 0o777
@@ -85,7 +93,7 @@ class TarWriter:
 
 
 class _Template:
-    """Makes the headers of files from that of an empty file without a name."""
+    """Makes the headers of files, or of folders, from that of an empty one without a name."""
 
     def __init__(self, blank: bytes) -> None:
         self._format = b"".join(
@@ -96,7 +104,7 @@ class _Template:
             )
         )
         checksum = int(blank[_CHECKSUM_START:_CHECKSUM_END], 8)
-        self._other_bytes_sum = checksum - sum(blank[_SIZE_START:_SIZE_END])
+        self._other_bytes_sum = checksum - sum(blank[:LENGTH_NAME] + blank[_SIZE_START:_SIZE_END])
 
     def fill(self, path: bytes, size: int) -> bytes:
         """Returns the header for a name and a size that fit their fields."""
