@@ -157,9 +157,11 @@ class _Finder:
             self.gave_up = True
             return
         pairs = []
-        for target in targets:
+        sides = [source.side for source in sources]
+        for target, numbers in self._similarity.candidates(sides, targets, self._min_score):
             best = []
-            for source in sources:
+            for number in numbers:
+                source = sources[number]
                 score = self._similarity.score(source.side, target, self._min_score)
                 if score >= self._min_score:
                     same_name = _same_name(source.side.path, target.path)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import operator
 import re
+from bisect import bisect_left, bisect_right
 from collections import Counter
+from collections.abc import Iterator, Sequence
 
 from quorepo.storage.history.changed_paths import Side
 from quorepo.storage.history.history_source import History
@@ -51,6 +53,25 @@ class Similarity:
         )
         copied: int = sum(map(operator.mul, map(len, common), counts, strict=True))
         return copied * SCORE_MAX // larger
+
+    def candidates(
+        self, olds: Sequence[Side], news: Sequence[Side], min_score: int
+    ) -> Iterator[tuple[Side, list[int]]]:
+        """Yields each new file with the ascending indexes of the `olds` whose sizes allow a score
+        of `min_score`, which must be positive."""
+        news = [new for new in news if new.is_regular]
+        numbers = [number for number, old in enumerate(olds) if old.is_regular]
+        if not (news and numbers):
+            return
+        self._history.spend(len(news) + len(numbers))
+        numbers.sort(key=lambda number: self._size(olds[number]))
+        sizes = [self._size(olds[number]) for number in numbers]
+
+        for new in news:
+            size = self._size(new)
+            first = bisect_left(sizes, size * min_score // SCORE_MAX)
+            stop = bisect_right(sizes, size * SCORE_MAX // min_score)
+            yield new, sorted(numbers[first:stop])
 
     def may_be_alike(self, old: Side, new: Side) -> bool:
         """Returns whether two files are too large to compare, but could be a rename by size."""

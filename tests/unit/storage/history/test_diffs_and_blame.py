@@ -18,6 +18,7 @@ from quorepo.storage.history.changed_paths import Change, PathFilter, Side, chan
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch, quoted
 from quorepo.storage.history.renames import RenameOptions, find_renames
+from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 FEW = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
@@ -215,3 +216,17 @@ def test_comparing_two_long_files_exceeds_a_small_budget(stored, monkeypatch) ->
     old, new = (Side(name, 0o100644, name * 20) for name in (b"a", b"b"))
     with pytest.raises(TooMuchWork):
         find_renames(history, [Change(old, None), Change(None, new)], RenameOptions())
+
+
+@pytest.mark.parametrize("percent", [1, 50, 75, 99])
+def test_only_files_whose_sizes_allow_a_rename_are_scored(stored, monkeypatch, percent) -> None:
+    history = stored.history
+    monkeypatch.setattr(history, "size", int)
+    sides = [Side(b"f", 0o100644, b"%d" % size) for size in range(300, 0, -1)]
+    found = Similarity(history, 1000).candidates(sides, sides, percent * SCORE_MAX // 100)
+    for new, numbers in found:
+        pairs = [sorted((int(old.oid), int(new.oid))) for old in sides]
+        possible = {n for n, (small, large) in enumerate(pairs) if 100 * small >= percent * large}
+        assert numbers == sorted(numbers)
+        assert possible <= set(numbers)
+        assert len(numbers) <= len(possible) + 1  # the lower bound is rounded down
