@@ -144,7 +144,7 @@ class Diffs:
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
         source_repository: str = "",
-        page_size: int = 0,
+        page_size: int = 1000,
         consistency: Consistency | None = None,
         on_warning: OnWarning | None = None,
     ) -> Listing[FileChange]:

@@ -256,7 +256,7 @@ class Commits:
         recursive: bool = False,
         with_folders: bool = False,
         with_last_commit: bool = False,
-        page_size: int = 0,
+        page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[TreeEntry]:
         """The entries of a folder, or all entries below it; page by page.
