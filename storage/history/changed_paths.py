@@ -7,21 +7,18 @@ A file that becomes a folder is a deletion and additions, as in git.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from operator import itemgetter
 
-from quorepo.storage.history.history_source import (
-    ENTRIES_PER_STEP,
-    History,
-    is_folder,
-    mode_number,
-)
+from msgspec import Struct
+
+from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree, mode_number
 
 CHANGES_PER_STEP = 10  # of a budget
-_COMPARED_BYTES = 40  # of each name in the set of both trees' names
+_COMPARED_BYTES = 40  # of each name in the lists of differing names
+_FOLDER = 0o040000
 
 
-@dataclass(frozen=True, slots=True)
-class Side:
+class Side(Struct, frozen=True, gc=False):
     """The path, mode and object id of a file on the old or the new side of a diff."""
 
     path: bytes
@@ -34,8 +31,7 @@ class Side:
         return self.mode & 0o170000 == 0o100000
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(Struct, frozen=True, gc=False):
     """One changed path of a diff. `similarity` is in percent, for renames (R) and copies (C)."""
 
     old: Side | None
@@ -63,7 +59,7 @@ class Change:
 
     def renamed_from(self, old: Side, similarity: int, *, is_copy: bool) -> Change:
         """The addition as a rename or copy."""
-        return replace(self, old=old, similarity=similarity, is_copy=is_copy)
+        return Change(old, self.new, similarity, is_copy)
 
 
 class PathFilter:
@@ -93,8 +89,7 @@ def changed_paths(
     deletions_only: bool = False,
 ) -> list[Change]:
     """Returns the changed files between two trees, sorted by path. None is the empty tree."""
-    paths = paths or PathFilter()
-    found: list[Change] = []
+    found: list[tuple[bytes, Change]] = []
     pending: list[tuple[bytes, bytes | None, bytes | None]] = [(b"", old, new)]
     differing = 0
 
@@ -106,42 +101,42 @@ def changed_paths(
         history.spend((len(before) + len(after)) // ENTRIES_PER_STEP)
         history.hold(_COMPARED_BYTES * (len(before) + len(after)))  # also if both were cached
 
-        for name in before.keys() | after.keys():
-            was, now = before.get(name), after.get(name)
-            if was == now or (deletions_only and was is None):
-                continue
+        names = _differing_names(before, after, with_added=not deletions_only)
+        steps, differing = divmod(differing + len(names), CHANGES_PER_STEP)
+        history.spend(steps)
+        history.hold(len(prefix) * len(names) + sum(map(len, names)))
 
-            differing += 1
-            if differing % CHANGES_PER_STEP == 0:
-                history.spend()
+        for name in names:
+            path = prefix + name
+            old_file, old_child = _file_or_folder(path, before.get(name))
+            new_file, new_child = _file_or_folder(path, after.get(name))
 
             # A name can be a folder on one side and a file on the other: then both steps apply.
-            history.hold(len(prefix) + len(name))
-            path = prefix + name
-            old_child, new_child = _subtree(was), _subtree(now)
-            if (old_child or new_child) and paths.enters(path):
+            if (old_child or new_child) and (paths is None or paths.enters(path)):
                 pending.append((path + b"/", old_child, new_child))
 
-            if deletions_only and now and not new_child:  # the path has a file now
+            if old_file == new_file or (deletions_only and new_file):
                 continue
-            if paths.matches(path):
-                found += _file_changes(path, was, now)
+            if paths is None or paths.matches(path):
+                found.append((path, Change(old_file, new_file)))
 
-    found.sort(key=lambda change: change.path)
-    return found
-
-
-def _subtree(entry: tuple[bytes, bytes] | None) -> bytes | None:
-    """Returns the tree id of an entry that is a folder; else None."""
-    return entry[1] if entry and is_folder(entry[0]) else None
+    found.sort(key=itemgetter(0))
+    return [change for _, change in found]
 
 
-def _file_changes(
-    path: bytes, was: tuple[bytes, bytes] | None, now: tuple[bytes, bytes] | None
-) -> list[Change]:
-    """Returns the change of the file at `path`, if any. A folder counts as an absent file."""
-    old = None if was is None or is_folder(was[0]) else Side(path, mode_number(was[0]), was[1])
-    new = None if now is None or is_folder(now[0]) else Side(path, mode_number(now[0]), now[1])
-    if (old is None and new is None) or old == new:
-        return []
-    return [Change(old, new)]
+def _differing_names(before: Tree, after: Tree, *, with_added: bool) -> list[bytes]:
+    """Returns the names whose entries differ between two trees."""
+    names = [name for name, entry in before.items() if after.get(name) != entry]
+    if with_added:
+        names += [name for name in after if name not in before]
+    return names
+
+
+def _file_or_folder(
+    path: bytes, entry: tuple[bytes, bytes] | None
+) -> tuple[Side | None, bytes | None]:
+    """Returns (side, None) for a file's entry, (None, tree id) for a folder's; else two Nones."""
+    if entry is None:
+        return None, None
+    mode = mode_number(entry[0])
+    return (None, entry[1]) if mode == _FOLDER else (Side(path, mode, entry[1]), None)

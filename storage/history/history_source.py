@@ -60,7 +60,8 @@ class UnstoredTree(Struct):
 
 
 class VersionCache(dict[Hashable, list[Any]]):
-    """Caches the origins of files' versions, and the hunks between them, for blame."""
+    """Caches costly results: for blame, the origins of files' versions and the hunks between
+    them; for a listing of changed paths, its next pages."""
 
     items_held = 0
 
@@ -143,6 +144,11 @@ class History:
                 raise TooMuchWork
         elif self._is_bounded:
             read_budget.spend(steps)
+
+    def require(self, steps: float) -> None:
+        """Raises TooMuchWork unless the query's budget has so many steps left. Spends none."""
+        if self._left is not None and self._left < steps:
+            raise TooMuchWork
 
     def hold(self, size: int) -> None:
         """Counts memory before it is allocated, except in a worker. Raises TooMuchWork."""
@@ -322,16 +328,24 @@ class History:
     def kept[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
         """Returns what blame has found out about a version of a file, from the cache or from
         `compute`. The next blame of that file passes mostly the same versions."""
-        cache = self._caches.versions
-        found = cache.get(key)
+        found = self.recalled(key)
         if found is None:
             found = compute()
-            if cache.items_held > _VERSION_ITEMS_CACHED_MAX:
-                cache.clear()
-                cache.items_held = 0
-            cache[key] = found
-            cache.items_held += len(found) + 2  # the key takes as much memory as two
+            self.keep(key, found, len(found))
         return found
+
+    def recalled(self, key: Hashable) -> list[Any] | None:
+        """Returns what `keep` has cached under `key`; None if it is gone."""
+        return self._caches.versions.get(key)
+
+    def keep(self, key: Hashable, found: list[Any], items: int) -> None:
+        """Caches a result that takes as much memory as `items` hunks, about 130 bytes each."""
+        cache = self._caches.versions
+        if cache.items_held > _VERSION_ITEMS_CACHED_MAX:
+            cache.clear()
+            cache.items_held = 0
+        cache[key] = found
+        cache.items_held += items + 2  # the key takes as much memory as two
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:
         """Maps a commit to the commit since which `path` is unchanged, as far as `remember` has

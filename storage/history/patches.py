@@ -5,7 +5,9 @@ Owns the text around hunks, which is git's. Must not know trees.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sized
+
+from msgspec import Struct
 
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
@@ -13,12 +15,12 @@ from quorepo.storage.history.history_source import History
 
 _BINARY_CHECK_BYTES = 8000  # git's FIRST_FEW_BYTES
 _BYTES_PER_STEP = 4096  # of a budget: about as much work as reading a small tree
+_STEPS_PER_PATCH = 8  # for two versions of a source file of 12 KB
 _PLAIN = bytes(range(32, 127)).translate(None, b'"\\')
 _ESCAPES = {7: b"\\a", 8: b"\\b", 9: b"\\t", 10: b"\\n", 11: b"\\v", 12: b"\\f", 13: b"\\r"}
 
 
-@dataclass(frozen=True)
-class FilePatch:
+class FilePatch(Struct, frozen=True, gc=False):
     """The patch of one changed file, with its numbers of added and deleted lines.
 
     `text` is None if it was not requested. The lines of a binary file are not counted.
@@ -51,12 +53,14 @@ def file_patch(
         history.spend(2)
         return FilePatch(_head(change) if with_text else None)  # there is nothing to compare
 
-    for side in (change.old, change.new):
+    contents = []
+    for side in (change.old, change.new):  # a read right after `size` needs no second lookup
         if side is not None and _is_blob(side) and history.size(side.oid) > bytes_max:
             return FilePatch(None, is_left_out=True)
         history.spend()
+        contents.append(content_of(history, side))
 
-    old, new = content_of(history, change.old), content_of(history, change.new)
+    old, new = contents
     history.spend((len(old) + len(new)) // _BYTES_PER_STEP)
 
     head = _head(change) if with_text else b""
@@ -82,6 +86,14 @@ def file_patch(
     if body:
         lines += b"--- %s\n+++ %s\n" % (_tabbed(one), _tabbed(other))
     return FilePatch(lines + body, additions, deletions)
+
+
+def expect_patches(history: History, changes: Sized) -> None:
+    """Raises TooMuchWork now if the patches of `changes` would most likely exceed the budget.
+
+    All patches that were computed until then would be wasted.
+    """
+    history.require(_STEPS_PER_PATCH * len(changes))
 
 
 def patch_as_text(

@@ -12,6 +12,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.git.tables.fork_reach import RefValues
@@ -23,7 +24,7 @@ from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.letter_case import characters, find_in_any_case
-from quorepo.storage.history.patches import file_patch
+from quorepo.storage.history.patches import expect_patches, file_patch
 from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import Match, Position, search
@@ -32,9 +33,12 @@ from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
+from quorepo.storage.workers.job_frames import encode
 from quorepo.storage.workers.jobs import JobContext
 
 _PAGE_BYTES_MAX = 4 * 1024 * 1024  # of a page's paths; more than one response of the API holds
+_READ_AHEAD = 3000  # changed paths
+_CHANGE_BYTES, _ITEM_BYTES = 350, 130  # in memory, without paths; the unit of `History.keep`
 
 
 class Page[T](Struct):
@@ -308,6 +312,8 @@ class Comparison(Struct):
     diff_files_max: int
     diff_file_bytes_max: int
     applies_attributes: bool = False
+    # The result of `changes`. A query that starts again in a thread or a worker takes it along.
+    found: tuple[list[Change], str] | None = None
 
     def attributes(self, history: History) -> Attributes | None:
         """Returns the attributes of the new tree; None unless the caller asked to apply them."""
@@ -315,7 +321,13 @@ class Comparison(Struct):
 
     def changes(self, history: History) -> tuple[list[Change], str]:
         """The changes, and the key of the limit that left some out."""
-        changes = changed_paths(history, self.old or None, self.new or None, PathFilter(self.paths))
+        if self.found is None:
+            self.found = self._compare(history)
+        return self.found
+
+    def _compare(self, history: History) -> tuple[list[Change], str]:
+        paths = PathFilter(self.paths) if self.paths else None
+        changes = changed_paths(history, self.old or None, self.new or None, paths)
         if self.renames:
             options = RenameOptions(
                 self.similarity, copies=self.copies, blob_bytes_max=self.diff_file_bytes_max
@@ -327,7 +339,11 @@ class Comparison(Struct):
 
 
 class Changes(Query[Page[Change]]):
-    """The query for one page of the paths that differ between two trees."""
+    """The query for the paths that differ between two trees, from `offset` on.
+
+    A page costs as much as all pages, since renames depend on the whole diff. So the answer may go
+    beyond `limit`, and the caller passes it to `keep` if it will be asked for the next page.
+    """
 
     label = "changes"
     starts_in = "loop"
@@ -336,10 +352,25 @@ class Changes(Query[Page[Change]]):
     limit: int
 
     def answer(self, history: History) -> Page[Change]:
+        for offset, kept in history.recalled(self._key()) or ():
+            start, count = self.offset - offset, len(kept.items)
+            stop = start + self.limit
+            if start >= 0 and (stop <= count or not kept.more):
+                return Page(kept.items[start:stop], stop < count or kept.more, kept.truncated_by)
+
         changes, truncated_by = self.comparison.changes(history)
-        page = _page_of_paths(changes[self.offset :], self.limit, _path_bytes)
+        page = _page_of_paths(changes[self.offset :], max(self.limit, _READ_AHEAD), _path_bytes)
         page.truncated_by = truncated_by
         return page
+
+    def keep(self, history: History, found: Page[Change]) -> None:
+        """Caches an answer for the queries of the next pages."""
+        size = _CHANGE_BYTES * len(found.items) + sum(map(_path_bytes, found.items))
+        key = self._key()
+        history.keep(key, [(self.offset, found)], (size + len(key)) // _ITEM_BYTES)
+
+    def _key(self) -> bytes:
+        return encode(replace(self.comparison, applies_attributes=False, found=None))
 
 
 def _path_bytes(change: Change) -> int:
@@ -367,6 +398,7 @@ class Stats(Query[DiffTotals]):
         bytes_max = self.comparison.diff_file_bytes_max
         additions = deletions = 0
         attributes = self.comparison.attributes(history)
+        expect_patches(history, changes)
         for change in changes:
             patch = file_patch(
                 history, change, 0, bytes_max, with_text=False, attributes=attributes

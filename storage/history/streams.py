@@ -31,7 +31,7 @@ from quorepo.storage.history.patch_files import (
     too_large,
     whole_diff,
 )
-from quorepo.storage.history.patches import FilePatch, file_patch
+from quorepo.storage.history.patches import FilePatch, expect_patches, file_patch
 from quorepo.storage.history.queries import Comparison, DiffTotals
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode_in_child
@@ -91,12 +91,18 @@ class PartWriter:
 
     def write(self, data: Any) -> int:
         """Appends content bytes. Archive writers call it like a file's `write`."""
-        content = bytes(data)
-        self._pending += content
-        while len(self._pending) >= CHUNK_BYTES:
-            self._part(b"B", bytes(self._pending[:CHUNK_BYTES]))
-            del self._pending[:CHUNK_BYTES]
-        return len(content)
+        if len(self._pending) + len(data) < CHUNK_BYTES:
+            self._pending += data
+            return len(data)
+
+        # Full chunks go to the file without a copy.
+        rest = memoryview(data)
+        while len(rest) >= (missing := CHUNK_BYTES - len(self._pending)):
+            self._part(b"B", self._pending, rest[:missing])
+            self._pending.clear()
+            rest = rest[missing:]
+        self._pending += rest
+        return len(data)
 
     def flush(self) -> None:
         """Does nothing: parts are flushed when they are full."""
@@ -108,13 +114,13 @@ class PartWriter:
 
     def _flush_bytes(self) -> None:
         if self._pending:
-            self._part(b"B", bytes(self._pending))
+            self._part(b"B", self._pending)
             self._pending.clear()
 
-    def _part(self, kind: bytes, body: bytes) -> None:
-        self._written += PART_HEADER.size + len(body)
-        self._file.write(PART_HEADER.pack(kind, len(body)))
-        self._file.write(body)
+    def _part(self, kind: bytes, body: Any, more: bytes | memoryview = b"") -> None:
+        size = len(body) + len(more)
+        self._written += PART_HEADER.size + size
+        self._file.writelines((PART_HEADER.pack(kind, size), body, more))
         if self._written - self._reported >= CHUNK_BYTES:
             self._flush_and_report()
 
@@ -170,9 +176,13 @@ class Diff(Struct, tag=True):
         changes, truncated_by = self.comparison.changes(history)
         additions = deletions = files = 0
         left, attributes = self.diff_bytes_max, self.comparison.attributes(history)
+        reads_files = self.format in ("numstat", "patch")
+        if reads_files:
+            expect_patches(history, changes)
+
         for change in changes:
             patch = FilePatch(None)
-            if self.format in ("numstat", "patch"):
+            if reads_files:
                 patch = file_patch(
                     history,
                     change,
@@ -366,9 +376,7 @@ class Content(Struct, tag=True):
     oid: bytes
 
     def write(self, history: History, out: PartWriter) -> None:
-        content = memoryview(history.read(self.oid)[1])
-        for start in range(0, len(content), CHUNK_BYTES):
-            out.write(content[start : start + CHUNK_BYTES])
+        out.write(history.read(self.oid)[1])
 
 
 Stream = Diff | PatchFile | Blame | Archive | Bundle | Content

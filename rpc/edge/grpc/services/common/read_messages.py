@@ -6,10 +6,11 @@ Must not know any service.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+from google.protobuf.message import Message
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
@@ -32,6 +33,7 @@ ANSWER_BYTES_MAX = 3 * 1024 * 1024  # a unary answer stays under gRPC's default 
 COMMIT_MESSAGE_BYTES_MAX = 1024 * 1024  # of a commit's message; its whole size is reported then
 _HEADER_BYTES_MAX = 256 * 1024  # of each thing that stands before the message
 _PAGE_BYTES_MAX = 2 * ANSWER_BYTES_MAX  # of stored commits, with the headers that no answer has
+_ROW_MARGIN_BYTES = 16  # for the tag and the length of a repeated field
 _PERSON = ("name", "email")
 
 TYPES = {
@@ -39,6 +41,10 @@ TYPES = {
     2: common_pb2.OBJECT_TYPE_TREE,
     3: common_pb2.OBJECT_TYPE_BLOB,
     4: common_pb2.OBJECT_TYPE_TAG,
+}
+_TYPES_BY_MODE = {
+    objects.GITLINK_MODE: common_pb2.OBJECT_TYPE_COMMIT,
+    objects.TREE_MODE: common_pb2.OBJECT_TYPE_TREE,
 }
 _STATUSES = {
     "A": diff_pb2.CHANGE_STATUS_ADDED,
@@ -151,9 +157,16 @@ def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
     if encoded_bytes is not None and encoded_bytes <= left:
         return len(rows)
     for number, row in enumerate(rows):
-        left -= (len(row) if isinstance(row, bytes) else row.ByteSize()) + 16
+        left -= (len(row) if isinstance(row, bytes) else row.ByteSize()) + _ROW_MARGIN_BYTES
         if left < 0:
             return max(1, number)
+    return len(rows)
+
+
+def cut_to_fit(response: Message, rows: RepeatedCompositeFieldContainer[Any]) -> int:
+    """Removes the last `rows` of a response until it fits into one answer, and returns how many
+    are left."""
+    del rows[fitting(rows, response.ByteSize() + _ROW_MARGIN_BYTES * len(rows)) :]
     return len(rows)
 
 
@@ -300,24 +313,38 @@ def _cut(
 
 def tree_entry_message(path: bytes, mode: int, oid: bytes) -> commit_pb2.TreeEntry:
     """Converts a tree entry to its API message."""
-    kind = common_pb2.OBJECT_TYPE_BLOB
-    if mode == objects.GITLINK_MODE:
-        kind = common_pb2.OBJECT_TYPE_COMMIT
-    elif mode == objects.TREE_MODE:
-        kind = common_pb2.OBJECT_TYPE_TREE
-    return commit_pb2.TreeEntry(
-        name=path.rpartition(b"/")[2], path=path, mode=mode, type=kind, oid=oid.hex()
-    )
+    entries = commit_pb2.ListTreeResponse().entries
+    add_tree_entries(entries, [(path, mode, oid)])
+    return entries[0]
 
 
-def change_message(change: Change) -> diff_pb2.FileChange:
-    """Converts a changed path to its API message."""
-    message = diff_pb2.FileChange(status=_STATUSES[change.status], similarity=change.similarity)
+def add_tree_entries(
+    entries: RepeatedCompositeFieldContainer[commit_pb2.TreeEntry],
+    listed: Iterable[tuple[bytes, int, bytes]],
+) -> None:
+    """Appends (path, mode, id) to an answer's entries.
+
+    Messages that are made on their own, and then copied into the answer, take three times as long.
+    """
+    add, type_of, blob = entries.add, _TYPES_BY_MODE.get, common_pb2.OBJECT_TYPE_BLOB
+    for path, mode, oid in listed:
+        entry = add()
+        entry.name = path.rpartition(b"/")[2]
+        entry.path = path
+        entry.mode = mode
+        entry.type = type_of(mode, blob)
+        entry.oid = oid.hex()
+
+
+def fill_change(message: diff_pb2.FileChange, change: Change) -> None:
+    """Fills an empty API message with a changed path."""
+    message.status = _STATUSES[change.status]
+    if change.similarity:
+        message.similarity = change.similarity
     if old := change.old:
         message.old_path, message.old_mode, message.old_oid = old.path, old.mode, old.oid.hex()
     if new := change.new:
         message.new_path, message.new_mode, message.new_oid = new.path, new.mode, new.oid.hex()
-    return message
 
 
 def _fill_signature(

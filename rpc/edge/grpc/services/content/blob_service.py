@@ -13,9 +13,9 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.services.common.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
+    cut_to_fit,
     decoded_page,
     encoded_page,
-    fitting,
     read_timeout_s,
     tree_start,
 )
@@ -215,16 +215,16 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             )
 
         def finish(history: History, found: Page[queries.SizedBlob]) -> blob_pb2.ListBlobsResponse:
-            blobs = [_blob_info(entry) for entry in found.items]
-            count = fitting(blobs)
-            more = found.more or count < len(blobs)
-            following = {**start, "after": blobs[count - 1].path.hex()} if more else {}
-            return blob_pb2.ListBlobsResponse(
-                blobs=blobs[:count],
-                next_page_token=encoded_page(key, following, view) if more else "",
-                tree_oid=start["tree"],
-                revision=revision_message(view),
+            made = blob_pb2.ListBlobsResponse(
+                tree_oid=start["tree"], revision=revision_message(view)
             )
+            for blob in found.items:
+                _fill_blob_info(made.blobs.add(), blob)
+            count = cut_to_fit(made, made.blobs)
+            if found.more or count < len(found.items):
+                following = {**start, "after": found.items[count - 1].entry.path.hex()}
+                made.next_page_token = encoded_page(key, following, view)
+            return made
 
         timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, queries.Blobs, prepare, finish, timeout_s)
@@ -292,9 +292,9 @@ def _group(group: Group[_Response.Blob]) -> _Response:
     return _Response(group=_Response.BlobGroup(blobs=group.take()))
 
 
-def _blob_info(blob: queries.SizedBlob) -> blob_pb2.BlobInfo:
-    path, mode, oid = blob.entry
-    info = blob_pb2.BlobInfo(path=path, oid=oid.hex(), mode=mode, size=blob.size)
+def _fill_blob_info(info: blob_pb2.BlobInfo, blob: queries.SizedBlob) -> None:
+    info.path, info.mode, oid = blob.entry
+    info.oid = oid.hex()
+    info.size = blob.size
     if blob.pointer:
         info.lfs_pointer.oid_sha256, info.lfs_pointer.size = blob.pointer
-    return info

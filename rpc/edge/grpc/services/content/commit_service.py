@@ -19,10 +19,12 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import (
     ANSWER_BYTES_MAX,
     TYPES,
     add_commits,
+    add_tree_entries,
     check_count,
     commit_message,
     commit_messages,
     cut_commit,
+    cut_to_fit,
     decoded_page,
     encoded_page,
     fitting,
@@ -176,16 +178,15 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         def finish(history: History, found: Page[Listed]) -> commit_pb2.ListTreeResponse:
-            entries = [tree_entry_message(path, mode, oid) for path, mode, oid in found.items]
-            count = fitting(entries)
-            more = found.more or count < len(entries)
-            following = {**start, "after": entries[count - 1].path.hex()} if more else {}
-            return commit_pb2.ListTreeResponse(
-                entries=entries[:count],
-                next_page_token=encoded_page(key, following, view) if more else "",
-                tree_oid=start["tree"],
-                revision=revision_message(view),
+            made = commit_pb2.ListTreeResponse(
+                tree_oid=start["tree"], revision=revision_message(view)
             )
+            add_tree_entries(made.entries, found.items)
+            count = cut_to_fit(made, made.entries)
+            if found.more or count < len(found.items):
+                following = {**start, "after": found.items[count - 1].path.hex()}
+                made.next_page_token = encoded_page(key, following, view)
+            return made
 
         timeout_s = read_timeout_s(self._api, context)
         response = await self._history.ask(view, queries.Tree, prepare, finish, timeout_s)

@@ -17,10 +17,10 @@ from quorepo.rpc.edge.grpc.services.common.foreign_revisions import (
     page_start,
 )
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
-    change_message,
+    cut_to_fit,
     decoded_page,
     encoded_page,
-    fitting,
+    fill_change,
     normal_paths,
     read_timeout_s,
     unhexed,
@@ -169,8 +169,10 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         if token is None:
             diff_range, warnings = await self._plain(context, view, request.range)
         start = page_start(view)
+        changes: queries.Changes
 
         def prepare(history: History) -> queries.Changes:
+            nonlocal changes
             if token is None:
                 ends, comparison = comparison_of(history, view, api, diff_range, request.options)
                 start["commits"] = [oid.hex() for oid in (ends.base, ends.head) if oid]
@@ -180,20 +182,23 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 old, new = bytes.fromhex(token["old"]), bytes.fromhex(token["new"])
                 comparison = _comparison(old, new, api, request.options)
             start.update(old=comparison.old.hex(), new=comparison.new.hex())
-            return queries.Changes(comparison, offset=start["offset"], limit=size)
+            changes = queries.Changes(comparison, offset=start["offset"], limit=size)
+            return changes
 
         def finish(history: History, found: Page[Change]) -> diff_pb2.ListChangedPathsResponse:
-            changes = [change_message(change) for change in found.items]
-            count = fitting(changes)
-            more = found.more or count < len(changes)
-            following = {**start, "offset": start["offset"] + count}
-            return diff_pb2.ListChangedPathsResponse(
-                changes=changes[:count],
-                next_page_token=encoded_page(key, following, view) if more else "",
-                truncated_by=found.truncated_by,
-                revision=revision_message(view),
-                warnings=warnings,
+            made = diff_pb2.ListChangedPathsResponse(
+                truncated_by=found.truncated_by, revision=revision_message(view), warnings=warnings
             )
+            for change in found.items[:size]:
+                fill_change(made.changes.add(), change)
+            count = cut_to_fit(made, made.changes)
+
+            if len(found.items) > size:
+                changes.keep(history, found)
+            if found.more or count < len(found.items):
+                following = {**start, "offset": start["offset"] + count}
+                made.next_page_token = encoded_page(key, following, view)
+            return made
 
         timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, queries.Changes, prepare, finish, timeout_s)

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import AsyncIterator
 
 from quorepo.rpc.edge.grpc.services.common.message_groups import INLINE_BYTES_MAX, Group
-from quorepo.rpc.edge.grpc.services.common.read_messages import change_message
+from quorepo.rpc.edge.grpc.services.common.read_messages import fill_change
 from quorepo.storage.history.queries import DiffTotals
 from quorepo.storage.history.streams import ChangedFile, Part
 from quorepo.v1 import diff_pb2
@@ -28,7 +28,8 @@ async def diff_messages(
             digest.update(part)
             messages = stream.chunk(part)
         elif isinstance(part, ChangedFile):
-            change = change_message(part.change)
+            change = diff_pb2.FileChange()
+            fill_change(change, part.change)
             change.additions, change.deletions = part.additions, part.deletions
             change.binary, change.patch_left_out = part.is_binary, part.is_left_out
             messages = stream.change(change)

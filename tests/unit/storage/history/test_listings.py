@@ -1,0 +1,138 @@
+"""Listings of a tree and of changed paths: pages add up to what git lists, and repeat no work."""
+
+import io
+import random
+
+import pytest
+from support.repositories.packing import PackStore, PackWriter, object_id
+from support.repositories.stored_histories import StoredHistory
+
+from quorepo.storage.history import queries, streams
+from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.history.trees import lfs_pointer, list_tree
+from quorepo.storage.packs.packfile import BLOB
+from quorepo.storage.packs.read_budget import TooMuchWork
+from quorepo.storage.workers.job_frames import decode, encode
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    return StoredHistory(tmp_path_factory.mktemp("listings") / "r", 3, 120, twins=True)
+
+
+@pytest.fixture
+def comparisons(monkeypatch):
+    """Has an item for each time that two trees were compared."""
+    calls, real = [], queries.changed_paths
+    monkeypatch.setattr(queries, "changed_paths", lambda *ends: calls.append(1) or real(*ends))
+    return calls
+
+
+def comparison_of(stored, *, renames=True, files_max=1000):
+    old, new = stored.tree(stored.commits[-10]), stored.tree(stored.commits[0])
+    return queries.Comparison(old, new, (), renames, 50, False, files_max, 1 << 20)
+
+
+def pages_of(stored, caches, size, **options):
+    """Lists the changes as the API does: each page is a new query, and keeps what it read ahead."""
+    changes = []
+    while True:
+        history = History(stored.store.packs, caches)
+        query = queries.Changes(comparison_of(stored, **options), len(changes), size)
+        page = query.answer(history)
+        changes += page.items[:size]
+        if len(page.items) > size:
+            query.keep(history, page)
+        elif not page.more:
+            return changes, page.truncated_by
+
+
+@pytest.mark.parametrize("flags", [(), ("-r",), ("-r", "-t")])
+def test_a_listing_continues_after_any_path_as_git_lists(stored, flags):
+    history, root = stored.history, stored.tree(stored.commits[0])
+    options = {"recursive": "-r" in flags, "with_folders": "-t" in flags}
+    shown = "--format=%(objectmode) %(objectname) %(path)"
+    expected = stored.lines("ls-tree", *flags, shown, root.hex())
+    assert len(expected) > 10
+
+    for count, line in enumerate(["  ", *expected]):
+        listed = list_tree(history, root, after=line.split(" ", 2)[2].encode(), **options)
+        lines = [f"{mode:06o} {oid.hex()} {path.decode()}" for path, mode, oid in listed]
+        assert lines == expected[count:]
+
+
+def test_an_unsorted_tree_is_listed_in_the_order_of_git(tmp_path, monkeypatch):
+    file, folder = (b"100644", bytes(20)), (b"40000", b"\1" * 20)
+    trees = {b"root": {b"b": file, b"a": folder, b"a0": file, b"a.c": file, b"a-": folder}}
+    history = History(PackStore(tmp_path).packs)
+    monkeypatch.setattr(history, "tree", lambda oid: trees.get(oid, {b"x": file}))
+    paths = [entry.path for entry in list_tree(history, b"root", recursive=True)]
+    assert paths == [b"a-/x", b"a.c", b"a/x", b"a0", b"b"]
+
+
+def test_the_shortest_lfs_pointer_is_recognized(tmp_path):
+    pointer = b"version https://hawser.github.com/spec/v1\noid sha256:%s\nsize 0" % (b"a" * 64)
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, pointer)
+    store.add(writer.finish())
+    found = lfs_pointer(History(store.packs), object_id(BLOB, pointer), len(pointer))
+    assert found == ("a" * 64, 0)
+
+
+@pytest.mark.parametrize("size", [1, 4, 1000])
+def test_all_pages_of_changes_cost_one_comparison(stored, comparisons, size):
+    changes, _ = pages_of(stored, Caches(), size)
+    assert len(comparisons) == 1
+    ends = stored.commits[-10], stored.commits[0]
+    expected = stored.lines("diff-tree", "-r", "-M", "--name-only", *ends)
+    assert len(expected) > 10
+    assert [change.path.decode() for change in changes] == expected
+
+
+def test_pages_of_changes_are_not_served_for_other_options(stored, monkeypatch):
+    monkeypatch.setattr(queries, "_READ_AHEAD", 5)
+    caches = Caches()
+    for options in ({}, {"renames": False}, {"files_max": 7}, {}):
+        whole = comparison_of(stored, **options).changes(stored.history)
+        assert pages_of(stored, caches, 2, **options) == whole
+
+
+def test_kept_pages_count_as_cached_memory(stored):
+    caches = Caches()
+    comparison_of(stored).changes(History(stored.store.packs, caches))
+    before = caches.estimated_bytes()
+    changes, _ = pages_of(stored, caches, 1)
+    assert caches.estimated_bytes() - before > 350 * len(changes)
+
+
+def test_a_diff_beyond_the_budget_computes_no_patch_and_takes_its_changes_along(
+    stored, comparisons
+):
+    caches = Caches()
+    changes, _ = comparison_of(stored, renames=False).changes(History(stored.store.packs, caches))
+    count = len(changes)
+    diff = streams.Diff(comparison_of(stored, renames=False), "patch", 3, 1 << 20)
+    out = streams.PartList(1 << 20)
+    with pytest.raises(TooMuchWork):
+        diff.write(History(stored.store.packs, caches, budget=count), out)
+    assert not out.parts
+
+    comparisons.clear()
+    decode(encode(diff), streams.Diff).write(stored.history, out)
+    assert not comparisons
+    assert out.parts[-1].files == count
+
+
+def test_streamed_bytes_come_in_full_chunks_however_they_are_written(monkeypatch):
+    monkeypatch.setattr(streams, "CHUNK_BYTES", 10)
+    chance, file = random.Random(1), io.BytesIO()
+    pieces = [chance.randbytes(chance.choice([0, 1, 3, 9, 10, 11, 20, 35])) for _ in range(200)]
+    writer = streams.PartWriter(file, lambda _size: None)
+    for piece in pieces:
+        assert writer.write(piece) == len(piece)
+    writer.finish()
+
+    content = b"".join(pieces)
+    chunks = [content[start : start + 10] for start in range(0, len(content), 10)]
+    parts = [streams.PART_HEADER.pack(b"B", len(chunk)) + chunk for chunk in chunks]
+    assert file.getvalue() == b"".join(parts)
