@@ -9,12 +9,12 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Mapping
 
-from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
+from quorepo.storage.git.tables.pack_changes import PackChanges
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.ranked_walks import closed_pack_with, commits_until_check
 
 _LEFT, _RIGHT, _BOTH = 1, 2, 3
-_COMMITS_PER_TABLE_CHECK = 128  # a shorter walk opens no table
-_RANKS_PER_STEP = 32  # of a budget
+_RANKS_PER_STEP, _STEPS_PER_LINE = 128, 0.25  # of a budget
 
 
 class _Frontier[Key: (bytes, int)]:
@@ -77,16 +77,13 @@ def _count_sides(history: History, left: bytes, right: bytes) -> dict[int, int]:
     frontier.add([right], _RIGHT)
 
     counts = dict.fromkeys((_LEFT, _RIGHT, _BOTH), 0)
-    until_check = _COMMITS_PER_TABLE_CHECK
+    until_check = commits_until_check(history, 0)
     while frontier.one_sided:
         if not until_check:
-            if table := _closed_table_with(history, frontier.sides):
-                _count_by_ranks(history, table, frontier.sides, counts)
+            if closed := closed_pack_with(history, frontier.sides):
+                _count_by_ranks(history, closed[1], frontier.sides, counts)
                 break
-            # A check takes longer with more commits and packs, so it then comes less often.
-            until_check = max(
-                _COMMITS_PER_TABLE_CHECK, len(frontier.sides), len(history.objects.packs)
-            )
+            until_check = commits_until_check(history, len(frontier.sides))
 
         until_check -= 1
         history.spend()
@@ -94,15 +91,6 @@ def _count_sides(history: History, left: bytes, right: bytes) -> dict[int, int]:
         counts[side] += 1
         frontier.add(get(oid).parents, side)
     return counts
-
-
-def _closed_table_with(history: History, commits: Iterable[bytes]) -> PackChanges | None:
-    """Returns the largest pack's table, if it has these commits and all their ancestors."""
-    pack = max(history.objects.packs, key=lambda pack: pack.object_count)
-    if any(pack.find(oid) is None for oid in commits):
-        return None
-    table = pack_changes(history.objects, pack)
-    return table if table and table.is_closed else None
 
 
 def _count_by_ranks(
@@ -114,16 +102,9 @@ def _count_by_ranks(
         frontier.add([rank], sides[oid])
 
     while frontier.one_sided:
-        history.spend()
         rank, side = frontier.pop()
-        parents = table.parents(rank)
-        length = 1
-
         # No commit of the frontier can reach one above them all, so a line there needs no queue.
-        top = frontier.top_height()
-        while len(parents) == 1 and parents[0] > top and length < _RANKS_PER_STEP:
-            parents = table.parents(parents[0])
-            length += 1
-
+        rank, length = table.line_above(rank, frontier.top_height(), _RANKS_PER_STEP)
+        history.spend(_STEPS_PER_LINE + length / _RANKS_PER_STEP)
         counts[side] += length
-        frontier.add(parents, side)
+        frontier.add(table.parents(rank), side)

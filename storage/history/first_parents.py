@@ -1,19 +1,26 @@
 """Skips the commits that leave some paths as their first parent has them.
 
 The history of a path consists mostly of such commits. They are passed by their ranks in a pack's
-table of changes, about fifty times as fast as by their ids. Must not know what a walk lists.
+table of changes, about fifty times as fast as by their ids.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Iterable, Set
 from itertools import count
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.tables.pack_changes import NOTHING, PackChanges
+from quorepo.storage.git.tables.commit_graph import Commit
+from quorepo.storage.git.tables.pack_changes import (
+    NOTHING,
+    SEARCHED_HASHES_MAX,
+    PackChanges,
+    pack_changes,
+)
 from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.read_budget import give_up
 
 _UNKNOWN = NOTHING - 1
@@ -28,21 +35,26 @@ class _Links:
 
     def __init__(self, table: PackChanges) -> None:
         give_up()
-        self.parents = array("I", [_UNKNOWN]) * table.commit_count  # NOTHING: never skip it
-        self.dates = array("Q", [0]) * table.commit_count
+        self.dates = array("q", [-1]) * table.commit_count
         self.positions = array("I", [0]) * table.commit_count  # in the commit graph
         deque(map(self.positions.__setitem__, table.ranks, count()), 0)
+
+        # The table lacks the parents that are in other packs, so its first one may be the second.
+        unknown = array("I", [_UNKNOWN]) * table.commit_count
+        self.parents = table.first_parents() if table.is_closed else unknown
+        for rank in table.without_hashes():
+            self.parents[rank] = NOTHING  # never skip it
 
 
 _links: WeakKeyDictionary[PackChanges, _Links] = WeakKeyDictionary()
 
 
 class FirstParents:
-    """Follows first parents within one pack, for one walk. `passed` has a flag for each rank."""
+    """Follows first parents within one pack by their ranks, for one query."""
 
-    def __init__(self, history: History, table: PackChanges) -> None:
+    def __init__(self, history: History, pack: PackFile, table: PackChanges) -> None:
+        self.pack = pack
         self.table = table
-        self.passed = bytearray(table.commit_count)
         self._history = history
         self._links = _links.get(table) or _links.setdefault(table, _Links(table))
 
@@ -50,36 +62,86 @@ class FirstParents:
         """Returns the commit of a rank."""
         return self.table.graph.oid_at(self._links.positions[rank])
 
-    def skip(self, rank: int, hashes: Collection[int], date_min: int) -> int:
+    def date(self, rank: int) -> int:
+        """Returns the committer date of a rank."""
+        date = self._links.dates[rank]
+        if date < 0:
+            date = self._links.dates[rank] = self._commit(rank).date
+        return date
+
+    def number(self, oid: bytes) -> int | None:
+        """Returns the number of an object's entry; None if the pack lacks the object."""
+        offset = self.pack.find(oid)
+        return None if offset is None else self.table.number_at(offset)
+
+    def first_with(self, oid: bytes) -> int:
+        """Returns a rank below which no commit of a closed pack has this tree or blob."""
+        number = self.number(oid)
+        rank = NOTHING if number is None else self.table.first(number)
+        return 0 if rank == NOTHING else rank
+
+    def skip(
+        self,
+        rank: int,
+        hashes: Set[int],
+        *,
+        floor: int = -1,
+        date_min: int = 0,
+        passed: bytearray | None = None,
+    ) -> int:
         """Passes commits from `rank` on, and returns the first one that may change the paths with
-        these hashes, is older than `date_min`, was passed before, or leads out of the pack."""
-        parents, dates, passed = self._links.parents, self._links.dates, self.passed
-        while True:
-            low = max(0, rank - _RANKS_PER_STEP)
+        these hashes, is not above the rank `floor`, is older than `date_min`, or leaves the pack.
+
+        It flags the ranks that it passes in `passed`, and also stops at one that has its flag.
+        """
+        parents = self._links.parents
+        searches = min(len(hashes), 2 * SEARCHED_HASHES_MAX)
+        while rank > floor:
+            low = max(floor + 1, rank - _RANKS_PER_STEP)
             changing = self.table.last_with(hashes, low, rank)
-            self._history.spend(len(hashes) * (rank - changing) // _RANKS_PER_STEP)
+            self._history.spend(searches * (rank - changing) / _RANKS_PER_STEP)
             while rank > changing:
                 parent = parents[rank]
                 if parent == _UNKNOWN:
                     parent = self._learn(rank)
-                if parent == NOTHING or dates[rank] < date_min or passed[rank]:
+                if parent == NOTHING or (date_min and self.date(rank) < date_min):
                     return rank
-                passed[rank] = 1
+                if passed is not None:
+                    if passed[rank]:
+                        return rank
+                    passed[rank] = 1
                 rank = parent
             if rank == changing >= low:
-                return rank
+                break
+        return rank
 
     def _learn(self, rank: int) -> int:
-        """Records a commit's date and first parent, and returns the parent."""
-        self._history.spend()
-        table = self.table
-        commit = table.graph.get(self.oid(rank))
-        assert commit is not None
-        inside = table.parents(rank)  # lacks the parents that are in other packs
-        parent = NOTHING
-        has_hashes = not table.may_change(rank, frozenset())  # a large commit has no hashes
-        if inside and has_hashes and self.oid(inside[0]) == commit.parents[0]:
-            parent = inside[0]
-        self._links.dates[rank] = commit.date  # first, since another thread may be reading
-        self._links.parents[rank] = parent
+        """Records and returns a commit's first parent; NOTHING if the pack lacks it."""
+        inside = self.table.parents(rank)
+        is_inside = inside and self.oid(inside[0]) == self._commit(rank).parents[0]
+        parent = self._links.parents[rank] = inside[0] if is_inside else NOTHING
         return parent
+
+    def _commit(self, rank: int) -> Commit:
+        self._history.spend()
+        commit = self.table.graph.get(self.oid(rank))
+        assert commit is not None
+        return commit
+
+
+def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParents]:
+    """Returns a `FirstParents` for each pack that has a table of changes."""
+    objects = history.objects
+    return [
+        FirstParents(history, pack, table)
+        for pack in objects.packs
+        if (table := pack_changes(objects, pack)) and (table.is_closed or not only_closed)
+    ]
+
+
+def line_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
+    """Returns the first of `lines` whose pack has the commit, and its rank there."""
+    for line in lines:
+        if (rank := line.table.rank(commit)) is not None:
+            return line, rank
+    return None

@@ -417,6 +417,11 @@ def is_folder(mode: bytes) -> bool:
     return KIND_OF[mode] == TREE
 
 
+def is_gitlink(mode: bytes) -> bool:
+    """Whether a tree's entry of this mode names a commit of a submodule."""
+    return KIND_OF[mode] == COMMIT
+
+
 @functools.lru_cache(maxsize=64)
 def mode_number(mode: bytes) -> int:
     """The mode as git reads it (cache.h, canon_mode()): old trees have 0100664 for 0100644."""

@@ -11,14 +11,21 @@ import contextlib
 import heapq
 import itertools
 import re
+from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes, path_hash
+from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
 from quorepo.storage.git.tables.walk import commits_between
-from quorepo.storage.history.first_parents import FirstParents
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.first_parents import FirstParents, line_with, lines_of
+from quorepo.storage.history.history_source import History, is_folder, is_gitlink
 from quorepo.storage.history.letter_case import find_in_any_case
+from quorepo.storage.history.ranked_walks import (
+    closed_pack_with,
+    commits_until_check,
+    count_reached,
+    ranks_by_date,
+)
 from quorepo.storage.history.renames import RenameOptions, find_source
 
 # Only character sets: Python also has codecs that are none, such as the slow `punycode`.
@@ -26,7 +33,7 @@ _ENCODING = re.compile(
     rb"\nencoding ((?:iso|latin|windows|cp|koi|euc|shift|sjis|gb|big5)[\w-]{0,16})$",
     re.IGNORECASE | re.MULTILINE,
 )
-_SKIPPING_PATHS_MAX = 16  # each one costs a search in the table of changes
+_AUTHOR = re.compile(rb"\nauthor (.*>)?")
 
 _Entries = list[tuple[bytes, bytes] | None]  # (mode, id) at each path
 
@@ -70,6 +77,11 @@ def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[byte
 
 def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     """How many commits `commits_of` gives; counting stops at `at_most`, if that is not 0."""
+    history.need_graph()
+    is_unfiltered = not at_most and query == LogQuery(query.tips)
+    if is_unfiltered and (closed := closed_pack_with(history, ())):
+        return count_reached(history, closed[1], query.tips)
+
     found = commits_of(history, query)
     return sum(1 for _ in (itertools.islice(found, at_most) if at_most else found))
 
@@ -105,22 +117,22 @@ class _Walk:
         self._paths = frozenset(query.paths)
         self._followed = dict.fromkeys(query.tips, self._paths)  # the paths, as a commit names them
         self._hashes: dict[frozenset[bytes], frozenset[int]] = {}
-        self._tables: list[PackChanges] = []
-        if query.paths:
-            tables = (pack_changes(history.objects, pack) for pack in history.objects.packs)
-            self._tables = [table for table in tables if table is not None]
         self._entries: dict[tuple[bytes, frozenset[bytes]], _Entries] = {}  # by commit and paths
-        self._lines: list[FirstParents] = []
-        if not (query.exclusions or query.topological or len(self._paths) > _SKIPPING_PATHS_MAX):
+        # Likewise for a single path: a closed pack, and the number of the object there.
+        self._versions: dict[tuple[bytes, frozenset[bytes]], tuple[FirstParents, int]] = {}
+        self._lines = lines_of(history) if query.paths else []
+
+        self._passed: dict[FirstParents, bytearray] = {}  # flags by rank, where commits are skipped
+        if not (query.exclusions or query.topological):
             # A commit that two packs hold may be passed in each. That changes the answer only if
             # it is reached with other paths the second time.
-            tables_used = self._tables[:1] if query.follow else self._tables
-            self._lines = [FirstParents(history, table) for table in tables_used]
+            lines = self._lines[:1] if query.follow else self._lines
+            self._passed = {line: bytearray(line.table.commit_count) for line in lines}
 
     def by_date(self) -> Iterator[bytes]:
         """Yields the commits by committer date, newest first; ties in the order of the walk.
 
-        It may leave out commits that do not change the paths.
+        It may leave out commits that `shows` would reject.
         """
         commit = self._history.commit
         since = self._query.since
@@ -128,6 +140,8 @@ class _Walk:
         queued: set[bytes] = set()
         queue: list[tuple[int, int, bytes]] = []
         pending: Sequence[bytes] = self._query.tips
+        may_use_ranks = not (self._paths or self._bottoms)
+        next_check = commits_until_check(self._history, len(pending))
         while True:
             for oid in pending:
                 if oid not in queued and (self._wanted is None or oid in self._wanted):
@@ -135,6 +149,14 @@ class _Walk:
                     heapq.heappush(queue, (-commit(oid).date, next(numbers), oid))
             if not queue:
                 return
+
+            if may_use_ranks and len(queued) - len(queue) >= next_check:
+                if closed := closed_pack_with(self._history, (oid for _, _, oid in queue)):
+                    waiting = [oid for _, _, oid in sorted(queue)]
+                    yield from self._by_ranks(FirstParents(self._history, *closed), waiting, queued)
+                    return
+                next_check += commits_until_check(self._history, len(queue))
+
             date, _, oid = heapq.heappop(queue)
             self._history.spend()
             if since is not None and -date < since:
@@ -143,28 +165,41 @@ class _Walk:
             # Only commits that would be next in the queue are skipped, so the order is the same
             # on a node without the table, whatever the committers' clocks said.
             date_min = max(since or 0, 1 - queue[0][0] if queue else 0)
-            skipped_to = self._skip(oid, date_min) if self._lines else None
+            skipped_to = self._skip(oid, date_min) if self._passed else None
             if skipped_to is not None:
                 pending = skipped_to
                 continue
             pending = self._simplified(oid)[1]
             yield oid
 
+    def _by_ranks(
+        self, line: FirstParents, waiting: Sequence[bytes], reached: set[bytes]
+    ) -> Iterator[bytes]:
+        """Finishes `by_date` in a closed pack. It looks up only the ids of commits that match."""
+        history, query, table = self._history, self._query, line.table
+        for rank in ranks_by_date(history, line, waiting, reached, query.since, query.first_parent):
+            if self._filters:
+                offset = table.offsets[table.number(rank)]
+                if not self._matches(history.objects.get_at(line.pack, offset)[1]):
+                    continue
+            yield line.oid(rank)
+
     def _skip(self, oid: bytes, date_min: int) -> Sequence[bytes] | None:
         """Skips `oid` and its first parents while they leave the paths alone. Returns the commits
         to continue with, or None if `oid` has to be looked at."""
-        for line in self._lines:
-            if (rank := line.table.rank(oid)) is not None:
-                break
-        else:
+        if (found := line_with(self._passed, oid)) is None:
             return None
-        if line.passed[rank]:
+        line, rank = found
+        passed = self._passed[line]
+        if passed[rank]:
             return ()
+
         paths = self._followed.get(oid, self._paths)
-        end = line.skip(rank, self._hashes_of(paths), date_min)
+        end = line.skip(rank, self._hashes_of(paths), date_min=date_min, passed=passed)
         if end == rank:
-            line.passed[rank] = 1
+            passed[rank] = 1
             return None
+
         ancestor = line.oid(end)
         self._carry_entries(oid, ancestor, paths)
         if self._query.follow:
@@ -172,22 +207,52 @@ class _Walk:
         return (ancestor,)
 
     def topological(self) -> Iterator[bytes]:
-        """Yields children before their parents, and keeps each line of history together."""
-        listed = list(self.by_date())
-        degrees = dict.fromkeys(listed, 1)
-        for oid in listed:
-            for parent in self._simplified(oid)[1]:
-                if parent in degrees:
-                    degrees[parent] += 1
-        stack = [oid for oid in reversed(listed) if degrees[oid] == 1]
+        """Yields children before their parents, and keeps each line of history together.
+
+        A commit's children have higher generations. So, like git, it counts children only down to
+        the generation of the commit that may be next.
+        """
+        commit, since = self._history.commit, self._query.since
+        if self._query.follow:
+            deque(self.by_date(), 0)  # a commit's paths depend on the order of the visits
+
+        children: dict[bytes, int] = {}  # of each commit that was reached: those not yet yielded
+        uncounted: list[tuple[int, bytes]] = []  # a heap of commits whose parents do not count them
+
+        def reach(oid: bytes, child_count: int) -> None:
+            if oid in children:
+                children[oid] += child_count
+            elif self._wanted is None or oid in self._wanted:
+                found = commit(oid)
+                if since is None or found.date >= since:
+                    children[oid] = child_count
+                    heapq.heappush(uncounted, (-found.generation, oid))
+
+        for oid in self._query.tips:
+            reach(oid, 0)
+
+        # Each child pushes its parents. The last child's push is popped first, and only it counts.
+        stack = sorted(children, key=lambda oid: -commit(oid).date)[::-1]
+        yielded: set[bytes] = set()
         while stack:
             oid = stack.pop()
+            if oid in yielded or children[oid]:
+                continue
+
+            lowest = commit(oid).generation
+            while uncounted and -uncounted[0][0] >= lowest:
+                self._history.spend()
+                for parent in self._simplified(heapq.heappop(uncounted)[1])[1]:
+                    reach(parent, 1)
+            if children[oid]:
+                continue
+
+            yielded.add(oid)
             yield oid
             for parent in self._simplified(oid)[1]:
-                if parent in degrees:
-                    degrees[parent] -= 1
-                    if degrees[parent] == 1:
-                        stack.append(parent)
+                if parent in children:
+                    children[parent] -= 1
+                    stack.append(parent)
 
     def path_in(self, oid: bytes) -> bytes:
         """Returns the path that the walk follows in a commit; of several, one that exists there."""
@@ -199,35 +264,35 @@ class _Walk:
 
     def shows(self, oid: bytes) -> bool:
         """Whether a commit that the walk came by is listed."""
-        query = self._query
-        commit = self._history.commit(oid)
-        if query.until is not None and commit.date > query.until:
+        history, query = self._history, self._query
+        if query.until is not None and history.commit(oid).date > query.until:
             return False
-        if query.parents_max and len(commit.parents) > query.parents_max:
+        if query.parents_max and len(history.commit(oid).parents) > query.parents_max:
             return False
         if query.paths and not self._simplified(oid)[0]:
             return False
-        return not self._filters or self._matches(oid)
+        return not self._filters or self._matches(history.objects.get(oid)[1])
 
-    def _matches(self, oid: bytes) -> bool:
+    def _matches(self, commit: bytes) -> bool:
+        """Whether a commit, as it is stored, has the query's author and message."""
         query = self._query
         self._history.spend()
-        headers, _, message = self._history.objects.get(oid)[1].partition(b"\n\n")
-        is_literal = not query.ignore_case and b"\nencoding " not in headers
-        if is_literal and not (query.message in message and query.author in headers):
+        is_literal = not query.ignore_case and b"\nencoding " not in commit
+        if is_literal and not (query.message in commit and query.author in commit):
             return False  # as for most commits, which this spares the parsing
-        self._history.hold(10 * len(headers))  # as a list of lines
-        author = b""
-        for line in headers.split(b"\n"):
-            if line.startswith(b"author "):
-                author = line[7 : line.rfind(b">") + 1]
-                break
+
+        headers, _, message = commit.partition(b"\n\n")
+        line = _AUTHOR.search(headers)
+        author = (line[1] or b"") if line else b""
+        if is_literal:
+            return query.author in author and query.message in message
         return all(
             any(
                 find_in_any_case(wanted, form) >= 0 if query.ignore_case else wanted in form
                 for form in _forms(text, headers)
             )
             for wanted, text in ((query.author, author), (query.message, message))
+            if wanted
         )
 
     def _simplified(self, oid: bytes) -> tuple[bool, Sequence[bytes]]:
@@ -244,6 +309,8 @@ class _Walk:
                 if parents and self._is_relevant(parents[0]) and not self._may_change(oid, paths):
                     known = (False, parents[:1])
                     self._carry_entries(oid, parents[0], paths)
+                elif len(commit.parents) == 1 and self._has_new_version(oid, parents[0], paths):
+                    known = (True, parents)
                 else:
                     known = self._compared(oid, parents, paths)
                 for parent in known[1] if self._query.follow else ():
@@ -262,22 +329,51 @@ class _Walk:
         """Notes that `ancestor` has the same entries as `oid`, which saves reading its trees."""
         if (entries := self._entries.pop((oid, paths), None)) is not None:
             self._entries[ancestor, paths] = entries
+        if (version := self._versions.pop((oid, paths), None)) is not None:
+            self._versions[ancestor, paths] = version
+
+    def _has_new_version(self, oid: bytes, parent: bytes, paths: frozenset[bytes]) -> bool:
+        """Whether a closed table shows that no earlier commit has the object at the only path.
+
+        The table then mostly names the parent's object too, so most changes need no trees.
+        """
+        if len(paths) > 1 or (found := line_with(self._lines, oid)) is None:
+            return False
+        line, rank = found
+        if not line.table.is_closed:
+            return False
+
+        known_in, number = self._versions.pop((oid, paths), (None, None))
+        if known_in is not line:
+            [entry] = self._at_paths(oid, paths)
+            number = line.number(entry[1]) if entry and not is_gitlink(entry[0]) else None
+        if number is None or line.table.first(number) != rank:
+            return False
+
+        self._entries.pop((oid, paths), None)
+        if (earlier := line.table.before(rank, number)) != NOTHING:
+            self._versions[parent, paths] = line, earlier
+        return True
 
     def _old_path(self, path: bytes, tree: bytes, parent: bytes) -> bytes:
         """Returns the path in `parent` of the file that `tree` has at `path`."""
         history, before = self._history, self._history.commit(parent).tree
-        was, now = (history.entry(one, path.split(b"/")) for one in (before, tree))
-        if now is None or is_folder(now[0]) or (was and not is_folder(was[0])):
+        was = history.found_at(before, path)
+        if was and not is_folder(was[0]):
             return path
+        now = history.found_at(tree, path)
+        if now is None or is_folder(now[0]):
+            return path
+
         source = find_source(history, before, tree, path, RenameOptions())
         return source.path if source else path
 
     def _may_change(self, oid: bytes, paths: frozenset[bytes]) -> bool:
         """Whether the commit may differ from its first parent at the paths; True if unknown."""
-        for table in self._tables:
-            if (rank := table.rank(oid)) is not None:
-                return table.may_change(rank, self._hashes_of(paths))
-        return True
+        if (found := line_with(self._lines, oid)) is None:
+            return True
+        line, rank = found
+        return line.table.may_change(rank, self._hashes_of(paths))
 
     def _hashes_of(self, paths: frozenset[bytes]) -> frozenset[int]:
         if paths not in self._hashes:

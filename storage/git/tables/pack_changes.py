@@ -22,9 +22,9 @@ import sys
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import chain, groupby
+from itertools import chain, compress, count, groupby
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
@@ -46,6 +46,7 @@ _HEADER = struct.Struct("=8s32s32sLLLLLL")
 _BYTE_ORDER = 0x01020304
 _NUMBER_BYTES = 4
 _ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
+SEARCHED_HASHES_MAX = 8  # searches for more path hashes take longer than one pass over the table
 
 
 @dataclass
@@ -191,18 +192,40 @@ class PackChanges:
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
-    def last_with(self, hashes: Iterable[int], low: int, high: int) -> int:
+    def last_with(self, hashes: Set[int], low: int, high: int) -> int:
         """Returns the highest rank from `low` to `high` that may have one of these path hashes, or
         else `low - 1`. It does not look for ANY_PATH."""
-        starts, table = self._path_starts, self._hashes
-        start, end = table + starts[low] * _NUMBER_BYTES, table + starts[high + 1] * _NUMBER_BYTES
-        found = -1
-        for value in hashes:
-            wanted = value.to_bytes(_NUMBER_BYTES, sys.byteorder)
-            found = max(found, self._contents.rfind(wanted, max(start, found), end))
+        starts = self._path_starts
+        start, end = starts[low], starts[high + 1]
+        if len(hashes) > SEARCHED_HASHES_MAX:
+            are_wanted = map(hashes.__contains__, self._paths[start:end][::-1])
+            found = next(compress(count(end - 1, -1), are_wanted), -1)
+        else:
+            found = -1
+            for value in hashes:
+                found = max(found, self._last_place(value, max(start, found), end))
+
         if found < 0:
             return low - 1
-        return bisect_right(starts, (found - table) // _NUMBER_BYTES, low, high + 1) - 1
+        return bisect_right(starts, found, low, high + 1) - 1
+
+    def _last_place(self, value: int, start: int, end: int) -> int:
+        """Returns the last index in the table of paths that may hold `value`, or a negative one."""
+        wanted, table = value.to_bytes(_NUMBER_BYTES, sys.byteorder), self._hashes
+        place = self._contents.rfind(
+            wanted, table + start * _NUMBER_BYTES, table + end * _NUMBER_BYTES
+        )
+        return (place - table) // _NUMBER_BYTES
+
+    def changing(self, rank: int, hashes: Set[int]) -> Set[int]:
+        """Returns those path hashes at which the commit may differ from its first parent."""
+        paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
+        return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
+
+    def without_hashes(self) -> Iterator[int]:
+        """Yields the ranks of the commits that may differ from their first parent at any path."""
+        for place in self._places(ANY_PATH, self._hashes, 0, len(self._paths)):
+            yield bisect_right(self._path_starts, place) - 1
 
     def first(self, number: int) -> int:
         """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""
@@ -217,12 +240,20 @@ class PackChanges:
             for item in self._places(number, self._items, starts[first + 1], starts[rank + 1]):
                 yield bisect_right(starts, item) - 1
 
-    def back_to(self, ranks: Collection[int], rank: int) -> int:
-        """Follows parents to one of `ranks`, a merge or a root, and returns that commit's rank."""
+    def line_above(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
+        """Follows only parents while they are above the rank `floor`, and stops at a merge.
+        Returns the last rank, and the number of commits from `rank` to there."""
         parents, merges = self._parents, self._extras
-        while rank not in ranks and rank not in merges and parents[rank] != NOTHING:
-            rank = parents[rank]
-        return rank
+        for length in range(1, length_max):
+            parent = parents[rank]
+            if parent <= floor or parent == NOTHING or rank in merges:
+                return rank, length
+            rank = parent
+        return rank, length_max
+
+    def first_parents(self) -> array[int]:
+        """Returns, by rank, the first of the parents that are in the pack, or NOTHING."""
+        return array("I", self._parents.tobytes())
 
     def parents(self, rank: int) -> list[int]:
         """The ranks of all parents that are in the pack."""
@@ -234,11 +265,19 @@ class PackChanges:
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:
-        """Returns the entry number of the previous version of a file that a commit introduced.
-        NOTHING if there was none, or if the commit introduced the file at several paths."""
+        """Returns the entry number of what a commit replaced with the entry `number`.
+
+        NOTHING if it replaced nothing, or if the table cannot tell. An object is listed once, with
+        its predecessor at one path, even if the commit has put it or its folder at several paths.
+        So the table tells only if the commit has one parent, and an object for each changed path.
+        """
         low, high = self._starts[rank], self._starts[rank + 1]
-        items = self._entries[low:high].tolist()
-        return int(self._earlier[low + items.index(number)])
+        start, end = self._path_starts[rank], self._path_starts[rank + 1]
+        objects = high - low - 2  # the commit and its root tree have no path
+        if rank in self._extras or objects != end - start or self._paths[start] == ANY_PATH:
+            return NOTHING
+        item = next(self._places(number, self._items, low, high))
+        return self._earlier[item]
 
     def _places(self, value: int, table: int, low: int, high: int) -> Iterator[int]:
         """Yields each index from `low` to `high` where the table at offset `table` has `value`."""

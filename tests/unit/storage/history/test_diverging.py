@@ -7,7 +7,7 @@ from support.repositories.packing import PackStore, PackWriter, commit, object_i
 from support.repositories.thresholds import set_thresholds
 
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history import diverging
+from quorepo.storage.history import diverging, ranked_walks
 from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT, TREE
@@ -39,7 +39,7 @@ def stored(folder, *packs):
 
 @pytest.mark.parametrize("closed_commits", [20, 100])
 def test_counts_are_the_differences_of_the_ancestors(tmp_path, monkeypatch, closed_commits):
-    monkeypatch.setattr(diverging, "_COMMITS_PER_TABLE_CHECK", 2)
+    monkeypatch.setattr(ranked_walks, "_COMMITS_PER_TABLE_CHECK", 2)
     monkeypatch.setattr(diverging, "_RANKS_PER_STEP", 3)
     chance, graph, reached = random.Random(1), [], []
     for number in range(120):

@@ -13,7 +13,7 @@ from support.repositories.packing import PackStore
 
 from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history import first_parents, log_walk
+from quorepo.storage.history import first_parents
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.objectformat import ObjectFormat
@@ -113,6 +113,6 @@ def test_nodes_with_and_without_tables_list_the_same_commits(tmp_path, monkeypat
             first_parent=chance.random() < 0.2,
             follow=chance.random() < 0.5,
         )
-        with mock.patch.object(log_walk, "pack_changes", return_value=None):
+        with mock.patch.object(first_parents, "pack_changes", return_value=None):
             expected = list(commits_of(history, query))
         assert list(commits_of(history, query)) == expected, query

@@ -48,6 +48,7 @@ from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.git.signatures.commit_signatures import split_commit, split_tag
 from quorepo.storage.history import queries, streams
+from quorepo.storage.history.folder_commits import LastCommitsOfEntries
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
 from quorepo.storage.history.queries import Page
@@ -609,17 +610,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     ) -> None:
         paths = [entry.path for entry in response.entries]
 
-        query = queries.LastCommits(bytes.fromhex(commit), paths)
+        query = LastCommitsOfEntries(bytes.fromhex(commit), paths)
         commits = await self._history.ask(
             view,
-            queries.LastCommits,
+            LastCommitsOfEntries,
             lambda _: query,
             lambda _, found: _last_commits(view, found),
             timeout_s,
         )
         for entry, last in zip(response.entries, commits, strict=True):
-            if last is not None:
-                entry.last_commit.CopyFrom(last)
+            entry.last_commit.CopyFrom(last)
         if response.ByteSize() > ANSWER_BYTES_MAX:
             for entry in response.entries:
                 cut_commit(entry.last_commit, _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX)
@@ -634,18 +634,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         return normal_paths(api, request.paths)
 
 
-def _last_commits(
-    view: RepositoryView, oids: Sequence[bytes | None]
-) -> list[commit_pb2.Commit | None]:
+def _last_commits(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_pb2.Commit]:
     """Returns a commit for each id, all of them truncated if they would not fit into an answer."""
-    wanted = list(dict.fromkeys(filter(None, oids)))
+    wanted = list(dict.fromkeys(oids))
     by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=False))
 
-    sizes = (by_oid[oid].ByteSize() for oid in oids if oid)
+    sizes = (by_oid[oid].ByteSize() for oid in oids)
     if len(by_oid) < len(wanted) or sum(sizes) > ANSWER_BYTES_MAX:
         limits = _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX
         by_oid = {oid: short_commit_message(view, oid, *limits) for oid in wanted}
-    return [by_oid[oid] if oid else None for oid in oids]
+    return [by_oid[oid] for oid in oids]
 
 
 def _tag_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
