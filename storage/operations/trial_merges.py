@@ -34,7 +34,7 @@ class Trial(Struct):
 class TryMerge(Query[Trial]):
     """The job that merges the commit `head` into `base` as the API's merge would.
 
-    It raises Rejected where that merge would be refused, but only warns of a moved folder.
+    Where that merge would be refused, the first warning says why.
     """
 
     label = "trial_merge"
@@ -44,20 +44,22 @@ class TryMerge(Query[Trial]):
     folder: Path  # the merge creates and removes it
 
     def answer(self, history: History) -> Trial:
-        try:
-            return self._trial(history, checks_folders=True)
-        except Rejected as refusal:
-            if refusal.metadata.get("needs_field") != "ignore_folder_moves":
-                raise
-            trial = self._trial(history, checks_folders=False)
-            trial.warnings.insert(0, f"git reports a conflict, because {refusal.message}")
-            return trial
+        return self._trial(history, checks_folders=True)
 
     def _trial(self, history: History, *, checks_folders: bool) -> Trial:
         objects = NewObjects(history.objects)
         merge = Merge(self.base, self.head, "any", NOBODY, NOBODY, b"")
         merge.checks_folders = checks_folders
-        found = check_merge(objects, merge, self.folder)
+        try:
+            found = check_merge(objects, merge, self.folder)
+        except Rejected as refusal:
+            if refusal.reason != Rejected.reason:  # a limit or a failure, and no fault of the merge
+                raise
+            is_move = refusal.metadata.get("needs_field") == "ignore_folder_moves"
+            trial = self._trial(history, checks_folders=False) if is_move else Trial()
+            trial.warnings.insert(0, f"the API refuses this merge, because {refusal.message}")
+            return trial
+
         if isinstance(found, Conflicts):
             return Trial(None, found.count, found.first[:_CONFLICTS_MAX], found.warnings)
 

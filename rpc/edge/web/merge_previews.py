@@ -20,6 +20,7 @@ from quorepo.storage.operations.conflicts import Conflict
 from quorepo.storage.operations.trial_merges import Trial, TryMerge
 
 _WAIT_S = 10.0
+_UNCHECKED = "the trial merge failed or exceeded its limits, so its warnings are missing"
 
 
 class Preview(NamedTuple):
@@ -59,9 +60,10 @@ class MergePreviews:
             return Preview(bases[0])
 
         job = TryMerge(base, head, self._folder / f"merge-{uuid.uuid4().hex}")
-        (trial,) = await optional_answer(self._history, view, job, _WAIT_S) or (Trial(),)
+        answer = await optional_answer(self._history, view, job, _WAIT_S)
+        trial = answer[0] if answer else Trial()
         if base in bases:
-            return Preview(base, merge_warnings=trial.warnings)
+            return Preview(base, merge_warnings=trial.warnings if answer else [_UNCHECKED])
         if trial.merged:
             return Preview(base, merged=trial.merged, merge_warnings=trial.warnings)
         return Preview(

@@ -53,6 +53,12 @@ def _build(work: WorkTree) -> None:
     work.git("mv", "dir", "pkg")
     work.commit("move the folder", {"README": "Moved\n"})
     branch("two-cases", "main", {"readme": "Hello\n"})
+    blob = work.git("rev-parse", "main:README").stdout.strip()
+    work.git("update-index", "--add", "--cacheinfo", f"100644,{blob},{'n' * 256}")
+    tree = work.git("write-tree").stdout.strip()
+    commit = work.git("commit-tree", "-p", "main", "-m", "long name", tree).stdout.strip()
+    work.git("branch", "no-clones", commit)
+    work.git("read-tree", "--reset", "HEAD")
 
     large = branch("large", root, {"large": LARGE})
     branch("large-end", large, {"large": LARGE + "end\n"})
@@ -157,9 +163,10 @@ def test_conflicts_and_several_bases_are_named(site):
 
 def test_the_warnings_of_a_merge_are_shown(site):
     moved = words(site.get("folder...adds"))
-    assert "git reports a conflict, because one side moved the folder 'dir'" in moved
+    assert "refuses this merge, because one side moved the folder 'dir'" in moved
     assert "stays there: 'dir/new.txt'" in moved
     assert re.search("before you merge: .*'readme'", words(site.get("main...two-cases")))
+    assert "would break every clone" in words(site.get("main...no-clones"))
     assert "before you merge" not in words(site.get("main...plain"))
 
 
@@ -181,6 +188,7 @@ def test_a_merge_over_its_budget_is_announced(site, monkeypatch):
     assert files_of(shown) == ["notes.py"]
     assert "exceeded its limits" in shown.text
     assert MAILS_WARN in site.get("main...plain.patch").text
+    assert "its warnings are missing" in site.get("main...two-cases").text
 
 
 def test_git_skips_the_warnings_of_downloads(site, tmp_path):
