@@ -5,6 +5,8 @@ Another diff puts the edges of conflicts elsewhere, in every seventh conflicting
 
 from __future__ import annotations
 
+import itertools
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
@@ -14,9 +16,21 @@ Span = tuple[int, int, int, int]  # start and end in the old lines, start and en
 _REPEATS_MAX = 64  # git anchors no comparison at a line that occurs more often
 # The worst case is quadratic, so libgit2 compares the rest beyond these. Code takes 4 steps a line.
 _STEPS_PER_LINE, _STEPS_MAX = 100, 3_000_000
+_NOWHERE: list[int] = []
+_REMEMBERED_LINES_MIN = 8  # a shorter run is found again as fast, and there may be millions
 
 
-def line_changes(old: Lines, new: Lines) -> list[Span]:
+class IndexedLines:
+    """The old lines of one or more diffs, with the places of each distinct line."""
+
+    def __init__(self, lines: Lines) -> None:
+        self.lines = lines
+        self.places: dict[bytes, list[int]] = defaultdict(list)
+        for place, line in enumerate(lines):
+            self.places[line].append(place)
+
+
+def line_changes(old: IndexedLines, new: Lines) -> list[Span]:
     """Returns the ranges of lines that differ, in order. Equal lines separate them."""
     marks = _Marks(old, new)
     marks.compare()
@@ -36,10 +50,14 @@ class _Marks:
     """Marks the changed lines of a diff: a byte for each old and each new line, 1 if the line
     changed, and a 0 after the last."""
 
-    def __init__(self, old: Lines, new: Lines) -> None:
-        self.changed = tuple(bytearray(b"\1" * len(lines) + b"\0") for lines in (old, new))
-        self._lines = old, new
-        self._steps_left = min(_STEPS_PER_LINE * (len(old) + len(new)), _STEPS_MAX)
+    def __init__(self, old: IndexedLines, new: Lines) -> None:
+        self._lines = old.lines, new
+        # For each new line, its places in the old lines, and whether it has any.
+        self._places = list(map(old.places.get, new, itertools.repeat(_NOWHERE)))
+        self._is_in_old = bytes(map(bool, self._places))
+        self.changed = tuple(bytearray(b"\1" * len(lines) + b"\0") for lines in self._lines)
+        self._steps_left = min(_STEPS_PER_LINE * (len(old.lines) + len(new)), _STEPS_MAX)
+        self._run_ends: dict[tuple[int, int], int] = {}  # by the first old line and the shift
 
     def compare(self) -> None:
         """Runs the histogram diff: marks the best common run as unchanged, and diffs both sides."""
@@ -66,22 +84,26 @@ class _Marks:
         a_start, a_end, b_start, b_end = span  # `a` indexes the old lines, and `b` the new ones
         self._steps_left -= a_end - a_start + b_end - b_start
 
-        places: dict[bytes, list[int]] = defaultdict(list)
-        for a in range(a_start, a_end):
-            places[old[a]].append(a)
-
         best = None
         longest, fewest = 1, _REPEATS_MAX + 1  # the length and the count to beat
         has_common = False
-        b = b_start
-        while b < b_end:
-            same = places.get(new[b], ())
-            has_common = has_common or bool(same)
-            anchors = same if len(same) <= fewest else ()
-
+        next_b = b_start
+        while (b := self._is_in_old.find(1, next_b, b_end)) >= 0:
             next_b = b + 1
+
+            # The anchors are the line's places within the span.
+            places = self._places[b]
+            low, high = 0, len(places)
+            if places[0] < a_start or places[-1] >= a_end:
+                low, high = bisect_left(places, a_start), bisect_left(places, a_end)
+                if low == high:
+                    continue
+            has_common = True
+            if (count := high - low) > fewest:
+                continue
+
             end = 0
-            for a in anchors:
+            for a in places[low:high]:
                 if a < end:  # within the run of the previous anchor
                     continue
                 if self._steps_left < 0:
@@ -90,21 +112,50 @@ class _Marks:
                 # The run old[first:end] grows in both directions, within the span on both sides.
                 first, end = a, a + 1
                 shift = b - a
-                lowest, highest = max(a_start, b_start - shift), min(a_end, b_end - shift)
+                lowest = a_start if a_start + shift > b_start else b_start - shift
+                highest = a_end if a_end + shift < b_end else b_end - shift
                 while first > lowest and old[first - 1] == new[first - 1 + shift]:
                     first -= 1
-                while end < highest and old[end] == new[end + shift]:
-                    end += 1
-                self._steps_left -= end - first
-                next_b = max(next_b, end + shift)
+                if end < highest and old[end] == new[end + shift]:
+                    end = self._end_of_run(end, shift, highest)
+                    if end + shift > next_b:
+                        next_b = end + shift
+                length = end - first
+                self._steps_left -= length
 
-                repeats = 1 if len(same) == 1 else min(len(places[x]) for x in old[first:end])
-                if end - first > longest or repeats < fewest:
+                repeats = count
+                if count > 1 and length > 1:
+                    repeats = self._rarest(first + shift, end + shift, a_start, a_end)
+                if length > longest or repeats < fewest:
                     best = first, end, first + shift, end + shift
-                    longest, fewest = end - first, repeats
-            b = next_b
+                    longest, fewest = length, repeats
 
         return best, fewest if has_common else 0
+
+    def _end_of_run(self, start: int, shift: int, highest: int) -> int:
+        """Returns the first old line from `start` on that differs from the new line `shift` places
+        further; at most `highest`."""
+        if not (end := self._run_ends.get((start, shift))):
+            old, new = self._lines
+            end = start
+            while end < highest and old[end] == new[end + shift]:
+                end += 1
+            if end - start >= _REMEMBERED_LINES_MIN:
+                self._run_ends[start, shift] = end
+        # A later span with these lines lies within this one, so a remembered end is not too early.
+        return end if end < highest else highest
+
+    def _rarest(self, b_start: int, b_end: int, a_start: int, a_end: int) -> int:
+        """Returns how often the rarest of some new lines occurs in a range of the old lines, which
+        has each of them."""
+        fewest = a_end
+        for places in self._places[b_start:b_end]:
+            count = bisect_left(places, a_end) - bisect_left(places, a_start)
+            if count == 1:
+                return 1
+            if count < fewest:
+                fewest = count
+        return fewest
 
     def _compare_by_myers(self, span: Span, first: int = 0) -> None:
         """Marks a span's changed lines by Myers' diff. The side that is `first` breaks ties."""
@@ -122,8 +173,9 @@ class _Marks:
                 self.changed[side][start : start + count] = b"\1" * count
 
     def _keep(self, span: Span) -> None:
-        for changed, start, end in zip(self.changed, span[::2], span[1::2], strict=True):
-            changed[start:end] = bytes(end - start)
+        a, a_end, b, b_end = span
+        self.changed[0][a:a_end] = bytes(a_end - a)
+        self.changed[1][b:b_end] = bytes(b_end - b)
 
     def slide(self, side: int) -> None:
         """Slides each run of changed lines to its canonical place.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Sequence
 
-from quorepo.storage.operations.line_changes import Lines, Span, line_changes
+from quorepo.storage.operations.line_changes import IndexedLines, Lines, Span, line_changes
 
 _JOINED_LINES_MAX = 3  # conflicts that lie so close become one
 _Region = tuple[str, Span]  # who wins ("ours", "theirs", "conflict"); the lines of both sides
@@ -44,7 +44,8 @@ def _regions(old: Lines, ours: Lines, theirs: Lines) -> Iterator[_Region]:
 
     Changes of the two sides that overlap or touch in the ancestor make one region.
     """
-    sides = line_changes(old, ours), line_changes(old, theirs)
+    indexed = IndexedLines(old)
+    sides = line_changes(indexed, ours), line_changes(indexed, theirs)
     pending = sorted((span, side) for side in (0, 1) for span in sides[side])[::-1]
     shifts = [0, 0]  # from the ancestor's line numbers to those of each side
     while pending:
@@ -59,7 +60,7 @@ def _regions(old: Lines, ours: Lines, theirs: Lines) -> Iterator[_Region]:
         if not all(changes):
             yield "ours" if changes[0] else "theirs", (a, a_end, b, b_end)
         elif ours[a:a_end] != theirs[b:b_end]:
-            for x, x_end, y, y_end in line_changes(ours[a:a_end], theirs[b:b_end]):
+            for x, x_end, y, y_end in line_changes(IndexedLines(ours[a:a_end]), theirs[b:b_end]):
                 yield "conflict", (a + x, a + x_end, b + y, b + y_end)
         elif changes[0] != changes[1]:  # the very same change does not keep conflicts apart
             yield "ours", (a, a_end, b, b_end)
