@@ -17,6 +17,7 @@ from support.grpc_api import Api
 import quorepo
 from quorepo import aio, errors
 from quorepo.rpc.client.unasync import generated
+from quorepo.rpc.edge.grpc.services.operations.commit_stream import CommitStream
 from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -139,6 +140,24 @@ def test_large_content_goes_and_comes_whole(client: quorepo.Client, path: str) -
     assert client.commits.entry(path, "large.bin").mode == 0o100644
     with pytest.raises(errors.NotFound):
         client.blobs.file(path, "nothing")
+
+
+@pytest.mark.parametrize(("count", "is_one_message"), [(1, False), (100, True)])
+def test_many_small_files_go_in_one_message(
+    client: quorepo.Client, path: str, monkeypatch: Any, count: int, is_one_message: bool
+) -> None:
+    """One of them is larger than a chunk of a stream."""
+    streamed = []
+    accept = CommitStream._accept
+    monkeypatch.setattr(CommitStream, "_accept", lambda *a: streamed.append(a) or accept(*a))
+    files = {f"f{number}": b"%d" % number for number in range(count)} | {"f0": b"x" * 300_000}
+    actions = [FileAction("write", *file) for file in files.items()]
+
+    client.repositories.create(path, default_branch="main")
+    client.operations.commit_files(path, "main", actions, message="m", author=ADA)
+    assert bool(streamed) != is_one_message
+    for name in "f0", f"f{count - 1}":
+        assert client.blobs.file(path, name).data == files[name]
 
 
 def test_a_conflict_names_its_paths(client: quorepo.Client, path: str) -> None:

@@ -76,6 +76,7 @@ class CommitStream:
 
     async def _content_of_header(self, object_format: ObjectFormat) -> AsyncIterator[bytes]:
         """Yields the content of a header that holds all actions, and so is the only message."""
+        pieces = []
         checked_bytes = 0
         for action in self._in_header:
             self._begin(action, object_format)
@@ -86,9 +87,12 @@ class CommitStream:
                 checked_bytes = 0
                 await asyncio.sleep(0)
 
-            if action.content:
-                self._add(action.content)
-                yield action.content
+            if content := action.content:
+                self._add(content)
+                pieces.append(content)
+
+        if pieces:
+            yield b"".join(pieces)  # the reader sets a timer for each piece
 
         if await anext(self._messages, None) is not None:
             raise InvalidArgument("nothing may follow a header that has the actions")
@@ -197,7 +201,7 @@ class CommitStream:
             )
 
         has_content = kind in _WITH_CONTENT or (kind == "move" and action.has_content)
-        if action.content and not has_content:
+        if not has_content and action.content:
             raise InvalidArgument(f"{shown(action.path)}: {kind} takes no content")
 
         # `content` is a byte range of the whole stream's content. `_add` moves its end.
