@@ -8,17 +8,18 @@ refuse.
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterator, Mapping
 
 from quorepo.storage.errors import Rejected
 from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
 from quorepo.storage.history.conversion import Conversion
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History, is_folder, mode_number
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.trees import lfs_pointer, list_tree
+from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.operations.rewriting import Entry
 from quorepo.storage.verify.fsck_names import Name, classify_name
 
 Changed = Mapping[bytes, Entry | None]  # files by path; None: the file is gone
@@ -58,13 +59,17 @@ def _problem(objects: NewObjects, path: bytes, mode: int, oid: bytes) -> str:
     return ""
 
 
-def dirty_files(history: History, tree: bytes, changed: Changed) -> list[str]:
+def dirty_files(
+    history: History, tree: bytes, changed: Changed, branch: bytes | None = None
+) -> list[str]:
     """Returns warnings about files of `tree` that would look modified in a fresh clone.
 
+    A file is not read if the tree `branch` has it with the same content and attributes.
     The scan is limited in files and bytes; the last warning says if it was incomplete.
     Raises Rejected for an attribute that makes a checkout fail.
     """
     attributes = Attributes(history, tree)
+    of_branch = functools.cache(lambda: Attributes(history, branch or tree))
     files = dict(itertools.islice(_affected(history, tree, changed), _SCANNED_FILES_MAX))
     is_whole = len(files) < _SCANNED_FILES_MAX
     bytes_left = _SCANNED_BYTES_MAX
@@ -78,6 +83,8 @@ def dirty_files(history: History, tree: bytes, changed: Changed) -> list[str]:
                 "working-tree-encoding without a value"
             )
         if not _may_be_dirty(values):
+            continue
+        if _file_at(history, branch, path) == oid and of_branch().of(path) == values:
             continue
 
         size = history.size(oid)
@@ -111,6 +118,12 @@ def _affected(history: History, tree: bytes, changed: Changed) -> Iterator[tuple
             listed = folder
             below = list_tree(history, entry[1], folder[:-1], recursive=True)
             yield from ((file.path, file.oid) for file in below if file.mode in _REGULAR)
+
+
+def _file_at(history: History, tree: bytes | None, path: bytes) -> bytes | None:
+    """Returns the blob at a path, if that is a regular file."""
+    entry = history.entry(tree, path.split(b"/")) if tree else None
+    return entry[1] if entry and mode_number(entry[0]) in _REGULAR else None
 
 
 def _may_be_dirty(values: Values) -> bool:

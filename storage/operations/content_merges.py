@@ -12,7 +12,7 @@ import functools
 from pathlib import Path
 from typing import Any
 
-from quorepo.storage.operations.new_objects import encode_tree
+from quorepo.storage.operations.edited_tree import encode_tree
 
 _FILE = 0o100644
 

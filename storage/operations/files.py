@@ -20,8 +20,9 @@ from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.trees import list_tree
 from quorepo.storage.lfs_pointer import Pointer, parse_pointer
 from quorepo.storage.operations.clones import check_checkout, dirty_files
-from quorepo.storage.operations.new_objects import NewObjects, encode_tree
-from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.edited_tree import Entry, encode_tree
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.verify.fsck_names import Name, classify_name
 

@@ -466,7 +466,7 @@ def _check_folders(
     """Raises Rejected if the tree `merged`, of `tip` and `oid`, has new files in a moved folder."""
     ours, theirs = objects.tree_of(tip), objects.tree_of(oid)
     for base in map(objects.tree_of, bases):
-        if folder := revived_folder(objects.history, base, ours, theirs, merged):
+        if folder := revived_folder(objects, base, ours, theirs, merged):
             raise _Conflicted(
                 f"commit {_short(oid)} conflicts: one side moved the folder {shown(folder)}, and "
                 "the other side added files there",

@@ -17,10 +17,8 @@ from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.history.changed_paths import changed_paths
 from quorepo.storage.history.commit_text import commit_text
 from quorepo.storage.history.encodings import in_utf8
-from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
@@ -139,7 +137,7 @@ class _Merger:
         self.objects = objects
         self.checks_folders = False
         self._texts = texts
-        self._history = History(objects.packs, Caches())
+        self._history = objects.stored
         self.contents = Contents(folder)
         self.trees = ThreeWay(objects, self.contents, file_rules)
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
@@ -195,7 +193,7 @@ class _Merger:
         unless a resolution is in that folder too."""
         if not self.checks_folders:
             return
-        folder = revived_folder(self.objects.history, ancestor, ours, theirs, merged)
+        folder = revived_folder(self.objects, ancestor, ours, theirs, merged)
         resolutions = resolved.resolutions if resolved else ()
         if folder and not any(one.path.startswith(folder + b"/") for one in resolutions):
             raise Rejected(
@@ -422,14 +420,22 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
         tree = objects.tree_of(tip)
         changed = {
             change.path: (change.new.mode, change.new.oid) if change.new else None
-            for change in changed_paths(history, start, tree)
+            for change in objects.changes(start, tree)
         }
         check_checkout(objects, changed)
-        warnings += dirty_files(history, tree, changed) + unportable_paths(history, start, tree)
+        warnings += dirty_files(history, tree, changed, _branch_tree(objects, spec))
+        warnings += unportable_paths(history, start, tree)
     if warnings:
         answer["warnings"] = warnings
     objects.keep_only(tip)
     return tip, answer
+
+
+def _branch_tree(objects: NewObjects, spec: Merge | Pick | Rebase) -> bytes | None:
+    """Returns the tree of the branch that is merged or rebased; None for a single commit."""
+    if isinstance(spec, Pick):
+        return None
+    return objects.tree_of(spec.theirs if isinstance(spec, Merge) else spec.ours)
 
 
 @contextlib.contextmanager

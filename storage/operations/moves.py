@@ -12,9 +12,10 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.history.changed_paths import Change, Side, changed_paths
+from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.similarity import SCORE_MAX, Similarity
+from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _ALIKE = SCORE_MAX // 2
@@ -96,22 +97,23 @@ def left_behind(
 
 
 def revived_folder(
-    history: History, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
+    objects: NewObjects, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
 ) -> bytes | None:
     """Returns a folder that one side moved away, but that the tree `merged` has for the other
     side's new files. git reports that as a conflict."""
+    history = objects.history
 
     def has(tree: bytes, folder: bytes) -> bool:
         return history.entry(tree, folder.split(b"/")) is not None
 
     # Whichever side moved the folder, they have added or removed a file in it.
-    paths = (c.path for c in changed_paths(history, ancestor, theirs) if not (c.old and c.new))
+    paths = (c.path for c in objects.changes(ancestor, theirs) if not (c.old and c.new))
     above = {folder for path in paths for folder in folders_above(path) if folder}
     for side in ours, theirs:
         gone = {f for f in above if has(ancestor, f) and not has(side, f) and has(merged, f)}
         if not gone:
             continue
-        changes = changed_paths(history, ancestor, side)
+        changes = objects.changes(ancestor, side)
         inside = (c for c in changes if not gone.isdisjoint(folders_above(c.path)))
         edits = {c.path: Change(c.old, c.old) for c in inside}
         moves = find_moves(history, side, changes, edits, RenameBudget())

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from typing import IO
+
+from cachetools import LRUCache
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import parse_commit
+from quorepo.storage.git.tables.commit_graph import Commit, parse_commit
+from quorepo.storage.history.changed_paths import Change, changed_paths
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.signed_commits import Signer
+from quorepo.storage.operations.edited_tree import EditedTree
 from quorepo.storage.packs.object_ids import detecting_hasher
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
@@ -20,23 +24,28 @@ from quorepo.storage.packs.read_budget import charge, is_limited
 
 _FOLDER = 0o040000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for queries
-
-
-def encode_tree(entries: Mapping[bytes, tuple[int, bytes]]) -> bytes:
-    """The content of a tree; name to (mode, raw id)."""
-    ordered = sorted(
-        entries.items(), key=lambda entry: entry[0] + b"/" if entry[1][0] == _FOLDER else entry[0]
-    )
-    return b"".join(b"%o %b\0%b" % (mode, name, oid) for name, (mode, oid) in ordered)
+# What one operation remembers, because each commit of a rebase asks for the same several times.
+_COMMITS_CACHED_MAX = 4096
+_CHANGES_CACHED_MAX = 50_000  # about 400 bytes each
+_EDITED_ENTRIES_CACHED_MAX = 100_000  # about 350 bytes each
 
 
 class NewObjects:
     """Holds the git objects that an operation creates, in order, and reads stored objects too."""
 
-    def __init__(self, packs: PackSet, signer: Signer | None = None) -> None:
+    def __init__(
+        self, packs: PackSet, signer: Signer | None = None, stored: History | None = None
+    ) -> None:
+        """`stored` is a reader of `packs` that has the caches of earlier jobs."""
         self.signer = signer
+        self.stored = stored or History(packs)  # walks the commits that are not new
         self._packs = packs
         self._new: dict[bytes, tuple[int, bytes]] = {}
+        self._commits: LRUCache[bytes, Commit] = LRUCache(_COMMITS_CACHED_MAX)
+        self._changes: LRUCache[tuple[bytes | None, bytes], Sequence[Change]] = LRUCache(
+            _CHANGES_CACHED_MAX, _weight
+        )
+        self._edited: LRUCache[bytes, EditedTree] = LRUCache(_EDITED_ENTRIES_CACHED_MAX, _weight)
 
     @property
     def packs(self) -> PackSet:
@@ -96,17 +105,41 @@ class NewObjects:
 
     def tree_of(self, commit: bytes) -> bytes:
         """The raw id of a commit's tree."""
-        type_num, content = self.get(commit)
-        if type_num != COMMIT:
-            raise NotFound(f"object {commit.hex()} is no commit")
-        return bytes.fromhex(content[5 : content.index(b"\n")].decode("ascii"))
+        return self._commit(commit).tree
 
     def parents_of(self, commit: bytes) -> list[bytes]:
         """The raw ids of a commit's parents."""
-        type_num, content = self.get(commit)
-        if type_num != COMMIT:
-            raise NotFound(f"object {commit.hex()} is no commit")
-        return list(parse_commit(content, commit, len(commit)).parents)
+        return list(self._commit(commit).parents)
+
+    def _commit(self, oid: bytes) -> Commit:
+        if oid not in self._commits:
+            type_num, content = self.get(oid)
+            if type_num != COMMIT:
+                raise NotFound(f"object {oid.hex()} is no commit")
+            self._commits[oid] = parse_commit(content, oid, len(oid))
+        return self._commits[oid]
+
+    def changes(self, old: bytes | None, new: bytes) -> Sequence[Change]:
+        """Returns the changed files between two trees, as `changed_paths` does."""
+        found = self._changes.get((old, new))
+        if found is None:
+            found = changed_paths(self.history, old, new)
+            if _weight(found) <= self._changes.maxsize:
+                self._changes[old, new] = found
+        return found
+
+    def edit_tree(self, tree: bytes | None) -> EditedTree:
+        """Returns a tree's entries for editing; none for None. Raises NotFound."""
+        if tree in self._edited:
+            return self._edited.pop(tree)
+        return EditedTree({} if tree is None else self.entries(tree))
+
+    def add_tree(self, edited: EditedTree) -> bytes:
+        """Adds a tree and returns its id. The caller must not use `edited` afterwards."""
+        tree = self.add(TREE, edited.content())
+        if _weight(edited) <= self._edited.maxsize:
+            self._edited[tree] = edited
+        return tree
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
         """Name to (mode, raw id)."""
@@ -171,6 +204,10 @@ class NewObjects:
             hasher.update(entry)
         file.write(hasher.digest())
         return len(self._new)
+
+
+def _weight(cached: Sized) -> int:
+    return 1 + len(cached)
 
 
 class _Sources(History):

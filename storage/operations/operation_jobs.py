@@ -14,7 +14,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.git.builder.reached_job import Reached
 from quorepo.storage.git.tables.fork_reach import RefValues, Without
-from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.history.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.signed_commits import Signer
@@ -167,7 +167,8 @@ class Operate(Job[Made | Conflicts]):
     keeps: bytes | None = None  # the value of `ref`, if a tag must stay and a branch only advance
 
     def run(self, context: JobContext) -> Made | Conflicts:
-        objects = NewObjects(context.repository.open(), self.signer)
+        stored = cached_history(context.repository)
+        objects = NewObjects(stored.objects, self.signer, stored)
         if isinstance(self.operation, CommitFiles | MakeTag):
             made = self.operation.make(objects)
         elif isinstance(self.operation, Fetch | ApplyPatch):
@@ -243,7 +244,9 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
     fsck: Mapping[str, str] | None = None
 
     def run(self, context: JobContext) -> CleanMerge | Conflicts | Refused:
-        objects, file = NewObjects(context.repository.open()), io.BytesIO()
+        stored = cached_history(context.repository)
+        objects = NewObjects(stored.objects, stored=stored)
+        file = io.BytesIO()
         try:
             found = check_merge(objects, self.operation, self.folder, self.texts)
             if isinstance(found, CleanMerge) and objects.write_pack(file):
@@ -290,8 +293,7 @@ def _reaches(objects: NewObjects, tip: bytes, ancestor: bytes) -> bool:
             pending += objects.parents_of(oid)
         else:
             stored.append(oid)
-    history = History(objects.packs, Caches())
-    return any(ancestor in merge_bases(history, ancestor, [oid]) for oid in stored)
+    return any(ancestor in merge_bases(objects.stored, ancestor, [oid]) for oid in stored)
 
 
 def _pass_on_warnings(pack: IngestResult | None, answer: Answer) -> None:

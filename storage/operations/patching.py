@@ -21,13 +21,14 @@ from quorepo.storage.history.history_source import mode_number
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import first_warnings
+from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.files import check_path, message_warnings, submodule_commit
 from quorepo.storage.operations.merging import Answer
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.patch_mails import is_mail, mailed_files, read_mail, split_mails
 from quorepo.storage.operations.patch_text import FilePatch, Hunk, as_git_wrote, file_patches
 from quorepo.storage.operations.portability import unportable_paths
-from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.packs.pack_set import apply_delta_bytes, delta_sizes
 from quorepo.storage.packs.packfile import BLOB, TREE
 

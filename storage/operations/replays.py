@@ -13,7 +13,7 @@ import contextlib
 import functools
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from quorepo.storage.errors import Rejected
 from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
@@ -22,8 +22,9 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.operations.conflicts import Conflict, named
 from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.operations.target_moves import ExactPaths, TargetMoves
 from quorepo.storage.operations.threeway import ThreeWay
 from quorepo.storage.packs.packfile import TREE
@@ -38,6 +39,7 @@ _STEPS_PER_MERGE = 100
 
 # The bytes that a change adds, by changed path. Equal patches have equal growth.
 Growth = dict[bytes, int]
+_ByGrowth = dict[frozenset[tuple[bytes, int]], list[bytes]]  # commits
 
 
 class Replay:
@@ -57,10 +59,14 @@ class Replay:
         self._onto = onto
         self._known = known
         self._growths = growths
+        self._paths_by_commit: dict[bytes, frozenset[bytes]] = {}
         self._skipped_until = 0
         self._has_applied = False
         self._replayed_paths: set[bytes] = set()
+        # The commits so far. Sizes are slow to read, so `_total` gets them only when it is needed.
+        self._total_paths: set[bytes] = set()
         self._total: Counter[bytes] = Counter()
+        self._not_in_total: list[bytes] = []
         self._merges_left = _SEARCH_MERGES_MAX
 
     def apply(self, trees: ThreeWay, index: int, tree: bytes) -> bytes | list[Conflict] | None:
@@ -72,7 +78,8 @@ class Replay:
         before, after = self._before(commit), self._objects.tree_of(commit)
         if before == after:
             return tree
-        self._total.update(self._growth(commit))
+        self._total_paths.update(self._paths(commit))
+        self._not_in_total.append(commit)
         self._follows_replayed(commit)
         if index < self._skipped_until:
             return None
@@ -97,7 +104,7 @@ class Replay:
             )
             return None
         self._has_applied = True
-        self._replayed_paths.update(self._growth(commit))
+        self._replayed_paths.update(self._paths(commit))
         if isinstance(made, bytes):
             trees.check_carried()
             self._warn_of_revert(commit)
@@ -123,11 +130,13 @@ class Replay:
 
         Unlike the warning, this covers all commits that git compares. Raises TooMuchWork.
         """
-        if commit in self._undone or not (growth := self._growth(commit)):
+        if commit in self._undone or not (paths := self._paths(commit)):
             return self._undone.get(commit)
+        if not (by_growth := self._by_paths.get(paths)):
+            return None
         tree_of = self._objects.tree_of
         before, after = self._before(commit), tree_of(commit)
-        for old in self._by_growth.get(frozenset(growth.items()), ()):
+        for old in by_growth.get(frozenset(self._growth(commit).items()), ()):
             self._full_search.spend(_STEPS_PER_MERGE)
             if self._has(tree_of(old), before, after):
                 return None if self._has(tree_of(self._onto), before, after) else old
@@ -138,14 +147,15 @@ class Replay:
         return History(self._objects.packs, budget=_FULL_SEARCH_STEPS_MAX)
 
     @functools.cached_property
-    def _by_growth(self) -> dict[frozenset[tuple[bytes, int]], list[bytes]]:
-        """The target's commits, also of merged branches, by their growth at the replayed paths."""
+    def _by_paths(self) -> dict[frozenset[bytes], _ByGrowth]:
+        """The target's commits, also of merged branches, by which of the replayed paths they
+        change, and then by their growth there."""
         history, only = self._full_search, ExactPaths(list(self._moves.versions))
-        found = defaultdict(list)
+        found: dict[frozenset[bytes], _ByGrowth] = defaultdict(lambda: defaultdict(list))
         for old in commits_of(history, LogQuery((self._onto,), (self._known,), parents_max=1)):
             history.spend()
             growth = self._growths.get(old) or self._measured(self._changes(old, history, only))
-            found[frozenset(growth.items())].append(old)
+            found[frozenset(growth)][frozenset(growth.items())].append(old)
         return found
 
     def may_skip(self, commit: bytes, tree: bytes) -> bool:
@@ -160,13 +170,13 @@ class Replay:
         if isinstance(made, bytes) or follows_replayed:
             return made == tree
         # A conflict in one file must not hide that another file was reverted.
-        return all(at(tree, path) != at(before, path) for path in self._growth(commit))
+        return all(at(tree, path) != at(before, path) for path in self._paths(commit))
 
     def _follows_replayed(self, commit: bytes) -> bool:
         """Returns whether a commit changes a file that a replayed commit has changed. Its other
         paths then count as such too, because it may rename that file."""
-        if follows := not self._replayed_paths.isdisjoint(self._growth(commit)):
-            self._replayed_paths.update(self._growth(commit))
+        if follows := not self._replayed_paths.isdisjoint(self._paths(commit)):
+            self._replayed_paths.update(self._paths(commit))
         return follows
 
     @functools.cached_property
@@ -174,7 +184,7 @@ class Replay:
         """The target's copy of each commit that has one: the same author, time and change."""
         found: dict[bytes, bytes] = {}
         tree_of, own = self._objects.tree_of, defaultdict(list)
-        for commit in filter(self._growth, self._commits):
+        for commit in filter(self._paths, self._commits):
             own[self._author(commit)].append(commit)
         query = LogQuery((self._onto,), (self._known,), parents_max=1)
         for old in commits_of(self._objects.history, query):
@@ -193,14 +203,14 @@ class Replay:
     def _series(self, commits: Sequence[bytes], tree: bytes, made: bytes | list[Conflict]) -> int:
         """Returns the length of the shortest series at the start of `commits` whose result `tree`
         has, or 0. `made` is the outcome of the first commit alone."""
-        start, touched = self._before(commits[0]), set(self._growth(commits[0]))
+        start, touched = self._before(commits[0]), set(self._paths(commits[0]))
         differing = self._differing(tree, made) & touched
         for count, (parent, commit) in enumerate(itertools.pairwise(commits), 2):
             end = self._objects.tree_of(commit)
             if end == start or self._objects.parents_of(commit) != [parent]:
                 break
-            touched.update(self._growth(commit))
-            differing.difference_update(self._growth(commit))
+            touched.update(self._paths(commit))
+            differing.difference_update(self._paths(commit))
             if differing:
                 continue
             made = self._merge(self._trials, start, tree, end)
@@ -213,6 +223,12 @@ class Replay:
 
     def _warn_of_revert(self, commit: bytes) -> None:
         """Warns if the target had the change, alone or squashed with those before, and lost it."""
+        if not any(map(self._were_changed_together, (self._total_paths, self._paths(commit)))):
+            return
+        for earlier in self._not_in_total:
+            self._total.update(self._growth(earlier))
+        self._not_in_total.clear()
+
         tree_of = self._objects.tree_of
         after = tree_of(commit)
         for first, growth in {self._commits[0]: self._total, commit: self._growth(commit)}.items():
@@ -231,6 +247,15 @@ class Replay:
                     self._undone[commit] = old
                     self.warnings.append(_undoes(commit, old))
                     return
+
+    def _were_changed_together(self, paths: Set[bytes]) -> bool:
+        """Returns whether one of the target's commits changes all `paths`, or their new paths."""
+        moved = {self._moves.new_paths.get(path, path) for path in paths}
+        return any(
+            wanted <= grown.keys()
+            for wanted in (paths, moved)
+            for grown in self._changers.get(next(iter(wanted), b""), {}).values()
+        )
 
     @functools.cached_property
     def _changers(self) -> dict[bytes, dict[bytes, Growth]]:
@@ -255,7 +280,7 @@ class Replay:
     @functools.cached_property
     def _moves(self) -> TargetMoves:
         history, start = self._objects.history, self._before(self._commits[0])
-        changes = (change for commit in self._commits for change in self._changes(commit, history))
+        changes = (change for commit in self._commits for change in self._own_changes(commit))
         return TargetMoves(history, start, self._objects.tree_of(self._onto), changes)
 
     @functools.cached_property
@@ -283,7 +308,7 @@ class Replay:
     def _moved_additions(self, before: bytes, tree: bytes, after: bytes) -> dict[bytes, bytes]:
         """Returns where `tree` has the `_taken` files that are new in `after`."""
         at = self._moves.at
-        changes = changed_paths(self._objects.history, before, after) if self._taken else []
+        changes = self._objects.changes(before, after) if self._taken else []
         return {
             change.path: new
             for change in changes
@@ -310,26 +335,40 @@ class Replay:
     def _differing(self, tree: bytes, made: bytes | list[Conflict]) -> set[bytes]:
         """Returns the paths that a merge changes or refuses, with their old paths."""
         found: Sequence[Change | Conflict] = (
-            changed_paths(self._objects.history, tree, made) if isinstance(made, bytes) else made
+            self._objects.changes(tree, made) if isinstance(made, bytes) else made
         )
         paths = {one.path for one in found}
         return paths | {old for old, new in self._moves.new_paths.items() if new in paths}
 
     def _before(self, commit: bytes) -> bytes:
+        return self._parent_tree(commit) or self._objects.add(TREE, b"")
+
+    def _parent_tree(self, commit: bytes) -> bytes | None:
         parents = self._objects.parents_of(commit)
-        return self._objects.tree_of(parents[0]) if parents else self._objects.add(TREE, b"")
+        return self._objects.tree_of(parents[0]) if parents else None
 
     def _growth(self, commit: bytes, history: History | None = None) -> Growth:
         if commit not in self._growths:
-            changes = self._changes(commit, history or self._objects.history)
+            changes = self._changes(commit, history) if history else self._own_changes(commit)
             self._growths[commit] = self._measured(changes)
         return self._growths[commit]
+
+    def _paths(self, commit: bytes) -> frozenset[bytes]:
+        """Returns the paths that a replayed commit changes."""
+        if commit not in self._paths_by_commit:
+            self._paths_by_commit[commit] = frozenset(c.path for c in self._own_changes(commit))
+        return self._paths_by_commit[commit]
+
+    def _own_changes(self, commit: bytes) -> Sequence[Change]:
+        """Like `_changes`, but cached, and without a limit on the work."""
+        return self._objects.changes(self._parent_tree(commit), self._objects.tree_of(commit))
 
     def _changes(
         self, commit: bytes, history: History, only: PathFilter | None = None
     ) -> list[Change]:
-        before = self._before(commit) if self._objects.parents_of(commit) else None
-        changes = changed_paths(history, before, self._objects.tree_of(commit), only)
+        changes = changed_paths(
+            history, self._parent_tree(commit), self._objects.tree_of(commit), only
+        )
         history.spend(len(changes))
         return changes
 

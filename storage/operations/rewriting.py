@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorepo.storage.operations.new_objects import NewObjects, encode_tree
-from quorepo.storage.packs.packfile import TREE
+from quorepo.storage.operations.edited_tree import Entry
+from quorepo.storage.operations.new_objects import NewObjects
 
 _FOLDER = 0o040000
-Entry = tuple[int, bytes]  # mode and id
 
 
 def rewritten(
@@ -20,37 +19,33 @@ def rewritten(
 
     # A folder is read after its parent, which has its id, and so is written before it.
     shortest_first = sorted(edits, key=len)
-    entries = {b"": objects.entries(tree)}
+    trees = {b"": objects.edit_tree(tree)}
     for folder in shortest_first[1:]:
         above, name = _split(folder[:-1])
-        mode, oid = entries[above].get(name, (0, b""))
-        entries[folder] = objects.entries(oid) if mode == _FOLDER else {}
+        trees[folder] = objects.edit_tree(trees[above].subtree(name))
 
     in_the_way: list[bytes] = []
     for folder in reversed(shortest_first):
-        now = entries[folder]
+        now = trees[folder]
         for name, entry in edits[folder].items():
-            if now.get(name, (0, b""))[0] == _FOLDER:
-                if entry is not None:
-                    in_the_way.append(folder + name)
-            elif entry is None:
-                now.pop(name, None)
-            else:
-                now[name] = entry
+            if now.subtree(name) is None:
+                now.put(name, entry)
+            elif entry is not None:
+                in_the_way.append(folder + name)
 
         # Enter the folder in its parent, or remove it there if it is empty.
         if folder:
             above, name = _split(folder[:-1])
-            is_file = entries[above].get(name, (_FOLDER, b""))[0] != _FOLDER
+            is_file = trees[above].has_file(name)
             # If that file has an edit, the parent's turn decides whether the two collide.
             if is_file and now and name not in edits[above]:
                 in_the_way.append(folder[:-1])
             if now:
-                entries[above][name] = (_FOLDER, objects.add(TREE, encode_tree(now)))
+                trees[above].put(name, (_FOLDER, objects.add_tree(now)))
             elif not is_file:
-                entries[above].pop(name, None)
+                trees[above].put(name, None)
 
-    return objects.add(TREE, encode_tree(entries[b""])), in_the_way
+    return objects.add_tree(trees[b""]), in_the_way
 
 
 def _by_folder(files: Mapping[bytes, Entry | None]) -> dict[bytes, dict[bytes, Entry | None]]:

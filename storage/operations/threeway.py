@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.history.attributes import Attributes
-from quorepo.storage.history.changed_paths import Side, changed_paths
+from quorepo.storage.history.changed_paths import Side
 from quorepo.storage.history.history_source import is_folder
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
@@ -28,6 +28,7 @@ from quorepo.storage.operations.conflicts import (
     named,
 )
 from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.operations.moves import (
     Move,
@@ -37,7 +38,7 @@ from quorepo.storage.operations.moves import (
     moved_folders,
 )
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.operations.rewriting import Entry, rewritten
+from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.operations.target_moves import TargetMoves
 from quorepo.storage.packs.packfile import BLOB
 
@@ -159,9 +160,9 @@ class _Merge:
         which saves a comparison of the whole trees for each commit.
         """
         history, ours = self._history, self._ours
-        of_theirs = changed_paths(history, ancestor, theirs)
+        of_theirs = self._objects.changes(ancestor, theirs)
         narrowed = known.narrowed(ancestor, ours, theirs, of_theirs) if known else None
-        of_ours = narrowed[0] if narrowed else changed_paths(history, ancestor, ours)
+        of_ours = narrowed[0] if narrowed else self._objects.changes(ancestor, ours)
 
         # A side that did not change a path has the ancestor's entry.
         for side, changes in ((_OURS, of_ours), (_THEIRS, of_theirs)):
