@@ -13,6 +13,7 @@ import os
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
+from http import HTTPStatus
 from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlsplit
@@ -355,6 +356,9 @@ def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:
     elif failure.kind == "ProxyFailed":
         advice = "check the url, or ask the operator about the proxy"
         error = SourceFailed(message, next_step=advice)
+    elif failure.status == HTTPStatus.OK and not failure.is_page:
+        # The server has accepted the URL and the credential, and then refused in git's protocol.
+        error = SourceFailed(message, next_step="show the message to the source's operator")
     else:
         error = SourceFailed(message, next_step="check the url and the authorization")
 

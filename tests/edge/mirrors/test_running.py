@@ -391,7 +391,9 @@ def test_a_credential_that_the_source_quotes_is_not_kept(old, client):
     old.served.instead = quote
     client.repositories.create(old.path)
     client.mirrors.add(old.path, old.url, "pull", authorization="Bearer hush-3")
-    assert "bad Bearer ***" in old.status().last_error
+    error = old.status().last_error
+    assert "bad Bearer ***" in error
+    assert "check the url" not in error, "the source has answered, and has said why it refuses"
 
 
 def test_it_waits_in_a_new_timeline(api, old, monkeypatch):
