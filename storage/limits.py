@@ -96,7 +96,7 @@ class StorageLimits:
         "this also limits the nesting.",
     )
     negotiation_lines_max: int = _limit(
-        200_000,
+        600_000,
         ge=100,
         description="Maximum want, have and shallow lines in one fetch request. A clone sends a "
         "want for each ref, so raise this for a repository with more refs. Each round of a "
@@ -123,7 +123,10 @@ class StorageLimits:
         "refuses a slower request to free its slot. 0: no minimum.",
     )
     fetch_request_bytes_max: int = _limit(
-        32 * MIB, ge=4 * KIB, description="Largest body of a fetch request, inflated, in bytes."
+        48 * MIB,
+        ge=4 * KIB,
+        description="Largest body of a fetch request, inflated, in bytes. A line takes 50 bytes, "
+        "or 74 with SHA-256.",
     )
     fetch_cache_bytes_max: int = _limit(
         1 * GIB,

@@ -86,6 +86,13 @@ def packet(payload: bytes) -> bytes:
     return b"%04x" % (len(payload) + 4) + payload
 
 
+def clone_request(wants: Iterable[str]) -> bytes:
+    """The body of a clone of these objects in protocol 2, without progress."""
+    lines = ["ofs-delta", "no-progress", *(f"want {oid}" for oid in wants), "done"]
+    arguments = b"".join(packet(f"{line}\n".encode()) for line in lines)
+    return packet(b"command=fetch") + b"0001" + arguments + b"0000"
+
+
 def commands(*lines: str, capabilities: str = CAPABILITIES) -> bytes:
     """The command list of a push, flush included."""
     first, *others = lines

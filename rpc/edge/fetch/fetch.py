@@ -37,6 +37,7 @@ from quorepo.rpc.edge.fetch.fetch_keys import (
     negotiation_key,
     source_digest,
     view_digest,
+    weighted_lines,
 )
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
@@ -52,7 +53,7 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Liveness, Reply, write_answer
 from quorepo.rpc.edge.request.request_context import current_request, error_to_report, note_failure
-from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.request.uploads import Bodies, Incoming
 from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import (
     DamagedPack,
@@ -109,13 +110,16 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
 from quorepo.storage.packs.pack_set import healed_ns
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, spend, take_long
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
 # A request of that size is parsed in less time than a thread takes to begin.
 _PARSED_AT_ONCE_BYTES = 8 * 1024
+# A request above that size is a long read, and its reply is not cached under its bytes.
+_LARGE_BODY_BYTES = 1024 * 1024
+_STEPS_PER_LINE = 0.2  # of the read budget, for hashing or sorting a request's object ids
 _FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
 _CHECKOUT_GRACE_S = 3600.0  # for which a partial clone gets the files of a former tip
 Opener = Callable[[str], Awaitable[RepositoryView]]
@@ -361,12 +365,23 @@ class Fetches:
             self.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
         )
 
+        if len(body) > _LARGE_BODY_BYTES:
+            with Bodies.holding(body):
+                parse = partial(self._parse_large, view, version, body)
+                return _Command(await self.reads.states.in_thread(parse), view, None, None)
+
         reply_key = (healed_ns(view.layout), version, body) if may_share else None
         cached = None
         if reply_key and has_digest(view):  # computing the digest could block the event loop
             cached = self.small_replies.get((view_digest(view), *reply_key))
 
-        request = cached.request if cached else await self._parse(view, version, body)
+        parse = partial(self._parse, view, version, body)
+        if cached:
+            request: V2Request = cached.request
+        elif len(body) <= _PARSED_AT_ONCE_BYTES:
+            request = parse()
+        else:
+            request = await self.reads.states.in_thread(parse)
         return _Command(request, view, reply_key, cached)
 
     async def _catch_up(
@@ -459,21 +474,26 @@ class Fetches:
             names = request.want_refs if isinstance(request, FetchRequest) else ()
             await self.reads.sources.refresh(path, "refs" if names else "stored", notify, names)
 
-    async def _parse(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
-        limits = self.limits
+    def _parse(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
         bounds = {
-            "lines_max": limits.negotiation_lines_max,
-            "filters_max": limits.filters_combined_max,
+            "lines_max": self.limits.negotiation_lines_max,
+            "filters_max": self.limits.filters_combined_max,
         }
+        if version == 2:
+            return parse_v2_request(body, view.object_format, **bounds)
+        return parse_v0_request(body, view.object_format, version=version, **bounds)
 
-        def parse() -> V2Request:
-            if version == 2:
-                return parse_v2_request(body, view.object_format, **bounds)
-            return parse_v0_request(body, view.object_format, version=version, **bounds)
+    def _parse_large(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
+        """Parses a request as a long read, and replaces its wants with the view's equal objects.
 
-        if len(body) <= _PARSED_AT_ONCE_BYTES:
-            return parse()
-        return await self.reads.states.in_thread(parse)
+        The request stays in memory during the whole download. Shared ids take a ninth of the space.
+        """
+        take_long()
+        request = self._parse(view, version, body)
+        if not isinstance(request, FetchRequest):
+            return request
+        tips = {oid: oid for oid in view.git_view().tips()}
+        return dataclasses.replace(request, wants=tuple(tips.get(w, w) for w in request.wants))
 
     async def _refuse(self, error: QuorepoError, incoming: Incoming, reply: Reply) -> None:
         note_failure(error)
@@ -844,7 +864,12 @@ class _Fetch:
         if is_cheap(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
                 return at_once(function, ReadBudget())
-        return await self._fetches.reads.states.in_thread(function)
+
+        def charged() -> T:
+            spend(_STEPS_PER_LINE * weighted_lines(self._request))
+            return function()
+
+        return await self._fetches.reads.states.in_thread(charged)
 
     async def _build(self, claim: Claim, negotiation: Negotiation) -> Answer:
         """Builds the answer, and reports the progress to the client."""

@@ -48,9 +48,14 @@ def has_digest(view: RepositoryView) -> bool:
 
 def is_cheap(view: RepositoryView, request: FetchRequest) -> bool:
     """Returns whether the request's keys and job arguments are too cheap to need a thread."""
-    lines = len(request.wants) + len(request.haves) + len(request.client_shallow)
-    lines += _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
-    return has_digest(view) and len(view.refs) <= _CHEAP_REFS_MAX and lines <= _CHEAP_LINES_MAX
+    has_few_refs = len(view.refs) <= _CHEAP_REFS_MAX
+    return has_digest(view) and has_few_refs and weighted_lines(request) <= _CHEAP_LINES_MAX
+
+
+def weighted_lines(request: FetchRequest) -> int:
+    """Returns the number of a request's lines, in which a ref name counts as many object ids."""
+    ids = len(request.wants) + len(request.haves) + len(request.client_shallow)
+    return ids + _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
 
 
 def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:

@@ -8,10 +8,11 @@ commands or what a pack is.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from time import monotonic
 
@@ -32,6 +33,17 @@ class Bodies:
     """Counts the memory of all request bodies that are being read. Only the event loop uses it."""
 
     counts = NodeCounts()  # the wiring replaces it with the node's table
+
+    @classmethod
+    @contextlib.contextmanager
+    def holding(cls, body: bytes) -> Iterator[None]:
+        """Keeps counting a complete body, such as while it waits for a thread that parses it."""
+        counts = cls.counts
+        counts.add(BODY_BYTES, len(body))
+        try:
+            yield
+        finally:
+            counts.add(BODY_BYTES, -len(body))
 
 
 class Incoming:

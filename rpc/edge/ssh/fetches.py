@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from quorepo.rpc.common.git_over_ssh import DONE
 from quorepo.rpc.edge.request.reply import Bytes, Reply
 from quorepo.rpc.edge.ssh.ssh_client import Client
-from quorepo.storage.git.protocol.pktline import FLUSH, read_all
+from quorepo.storage.git.protocol.pktline import FLUSH
 
 _Answer = Callable[[bytes, Reply], Awaitable[object]]
 
@@ -26,8 +26,7 @@ async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
     wants = await client.fetch_request()
     if wants in (b"", FLUSH):
         return
-    lines = [packet for packet in read_all(wants) if isinstance(packet, bytes)]
-    deepens = any(line.startswith(b"deepen") for line in lines)
+    deepens = _has_line(b"deepen", wants)
     sent_acks: set[bytes] = set()
     if deepens:  # the client waits to hear where its history will be cut off
         news = _NewAcksReply(reply, sent_acks, skips_section=False)
@@ -89,6 +88,14 @@ class _NewAcksReply:
                 news.append(line)
             self._sent_acks.add(line)
         return b"".join(news) + data[position:]
+
+
+def _has_line(word: bytes, section: bytes) -> bool:
+    """Returns whether the payload of any pkt-line in a well-formed section begins with `word`."""
+    position = 0
+    while position < len(section) and not _is(word, section, position):
+        position = max(_end(section, position), position + len(FLUSH))
+    return position < len(section)
 
 
 def _is(word: bytes, data: bytes, position: int) -> bool:

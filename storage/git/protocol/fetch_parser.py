@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import binascii
 from binascii import unhexlify
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
@@ -27,8 +27,8 @@ from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX, Marker, Packe
 from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.objectformat import ObjectFormat
 
-# A stateless client repeats all its haves; git sends up to 16,384 and then 10 % more per round.
-LINES_MAX = 262_144
+# A clone sends a want for each ref, and mirrors of Gerrit or GitHub can have 300,000 refs.
+LINES_MAX = 600_000
 # git's serve.c stops looking at prefixes above this number and lists everything.
 _PREFIXES_MAX = 65_536
 # `DEFAULT_PACKET_MAX` of git's sideband.h, for the capability `side-band`.
@@ -102,24 +102,14 @@ def parse_v2_request(
     if command is None:
         return FetchRequest(version=2, wants=(), negotiates=False)
 
-    # After the header come an optional delimiter with arguments, a flush, and nothing else.
-    arguments: list[bytes] = []
-    if reader.last_marker is Marker.DELIM:
-        arguments = [line.rstrip(b"\n") for line in reader.until_marker()]
-        if reader.last_marker is Marker.DELIM:
-            raise InvalidArgument("expected flush after arguments")
-    if reader.last_marker is not Marker.FLUSH:
-        raise InvalidArgument("protocol error: the request ends without a flush")
-    if next(reader.rest(), None) is not None:
-        raise InvalidArgument(f"only one command per request is served, after '{_shown(command)}'")
-
+    arguments = _read_v2_arguments(reader, command)
     if command == b"ls-refs":
         return _ls_refs_request(arguments)
     if command == b"object-info":
         return _object_info_request(arguments, fields)
     if command == b"bundle-uri":
-        if arguments:
-            raise InvalidArgument(f"bundle-uri: unexpected argument: '{_shown(arguments[0])}'")
+        if (argument := next(arguments, None)) is not None:
+            raise InvalidArgument(f"bundle-uri: unexpected argument: '{_shown(argument)}'")
         return BundleUriRequest()
     if command == b"fetch":
         for argument in arguments:
@@ -325,7 +315,19 @@ def _read_v2_header(reader: _LineReader, fields: _Fields) -> bytes | None:
     return command
 
 
-def _object_info_request(arguments: list[bytes], fields: _Fields) -> ObjectInfoRequest:
+def _read_v2_arguments(reader: _LineReader, command: bytes) -> Iterator[bytes]:
+    """Yields the arguments after a v2 request's header, and checks that only a flush follows."""
+    if reader.last_marker is Marker.DELIM:
+        yield from (line.rstrip(b"\n") for line in reader.until_marker())
+        if reader.last_marker is Marker.DELIM:
+            raise InvalidArgument("expected flush after arguments")
+    if reader.last_marker is not Marker.FLUSH:
+        raise InvalidArgument("protocol error: the request ends without a flush")
+    if next(reader.rest(), None) is not None:
+        raise InvalidArgument(f"only one command per request is served, after '{_shown(command)}'")
+
+
+def _object_info_request(arguments: Iterable[bytes], fields: _Fields) -> ObjectInfoRequest:
     oids: list[bytes] = []
     flags = {b"size": False, b"type": False}
     for argument in arguments:
@@ -338,7 +340,7 @@ def _object_info_request(arguments: list[bytes], fields: _Fields) -> ObjectInfoR
     return ObjectInfoRequest(tuple(oids), flags[b"size"], flags[b"type"])
 
 
-def _ls_refs_request(arguments: list[bytes]) -> LsRefsRequest:
+def _ls_refs_request(arguments: Iterable[bytes]) -> LsRefsRequest:
     prefixes: list[bytes] = []
     flags = {b"symrefs": False, b"peel": False, b"unborn": False}
     for argument in arguments:

@@ -109,8 +109,9 @@ class PktLineReader:
 def read_all(body: bytes) -> Iterator[Packet]:
     """All packets of a complete request body. Raises InvalidArgument when it ends inside of one."""
     reader = PktLineReader()
-    reader.feed(body)
-    while (packet := reader.next_packet()) is not None:
-        yield packet
+    for start in range(0, len(body), PACKET_BYTES_MAX):  # the reader copies what it is fed
+        reader.feed(body[start : start + PACKET_BYTES_MAX])
+        while (packet := reader.next_packet()) is not None:
+            yield packet
     if reader.pending_bytes:
         raise InvalidArgument("protocol error: the request ends inside a pkt-line")

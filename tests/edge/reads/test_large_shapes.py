@@ -23,6 +23,7 @@ from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import serving_api
 from support.pages import Browser
+from support.raw_http import FETCH_TYPE, clone_request, request
 from support.repositories.huge_shapes import MB, Shape, build_huge, push_huge
 from support.repositories.large_shapes import (
     HELD_S_MAX,
@@ -385,6 +386,22 @@ def test_many_refs_are_loaded_as_a_long_read_and_sent_in_parts(api, client, tmp_
     for version in (0, 2):
         listed = git("-c", f"protocol.version={version}", "ls-remote", node.url("mirror-fork"))
         assert dict(line.split()[::-1] for line in listed.stdout.splitlines()) == expected
+    assert long_reads.get() > before
+
+
+def test_a_clone_of_300_000_refs_is_allowed_and_is_a_long_read(api, client, tmp_path):
+    node = api.under_test
+    pushed(client, tmp_path, "gerrit", Shape(refs=300))
+    refs = refs_of(node.url("gerrit"))
+    tips = [oid for name, oid in refs.items() if name.startswith("refs/heads/pull/")]
+    long_reads = node.edge.metrics.queries.labels("long_read", "edge")._value
+    before = long_reads.get()
+
+    def cloned(wants):
+        headers = {"Content-Type": FETCH_TYPE, "Git-Protocol": "version=2"}
+        return request(node, "POST", "/gerrit/git-upload-pack", clone_request(wants), headers).body
+
+    assert cloned(tips * 1000) == cloned(tips)
     assert long_reads.get() > before
 
 

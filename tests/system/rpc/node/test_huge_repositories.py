@@ -15,11 +15,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+import urllib3
 from support.api.repository_calls import PageRefused, reads, steps
 from support.demo import Demo, kill_node
-from support.git import WorkTree, git
+from support.git import WorkTree, git, refs_of
 from support.pages import Browser
-from support.repositories.huge_shapes import HUGE_SHAPES, build_huge, push_huge
+from support.raw_http import FETCH_TYPE, clone_request
+from support.repositories.huge_shapes import HUGE_SHAPES, Shape, build_huge, push_huge
 from support.waiting import eventually
 from support.webhook_receiver import SECRET, receiving
 
@@ -208,6 +210,41 @@ def test_eight_callers_add_little_memory_and_delay_nobody(tmp_path, name):
     if not shape.is_hostile:
         allowed = {"", *OVER_A_LIMIT.get(name, ())}
         assert {call: why for call, why in refused.items() if call not in allowed} == {}
+
+
+def test_all_of_300_000_refs_are_cloned_and_mirrored_with_the_default_limits(tmp_path):
+    pack, refs = build_huge(WorkTree(tmp_path / "work"), Shape(refs=300_000))
+    demo = Demo(tmp_path / "demo", nodes=1)
+    demo.environment = SETTINGS
+
+    with demo, quorepo.Client(demo.nodes["n1"].grpc, token=demo.token, timeout_s=600) as client:
+        other = WorkTree(tmp_path / "other")
+        other.commit("first", {"file": "text\n"})
+        other.git("push", demo.url("n1", "other"), "main")
+        push_huge(client, "huge", pack, refs)
+        tips = [oid.hex() for oid in refs.values()]
+        headers = {"Authorization": f"Bearer {demo.token}", "Git-Protocol": "version=2"}
+
+        def cloned_bytes(left_out):
+            body = clone_request(tips[left_out:])
+            url = f"http://{address_of(demo)}/huge.git/git-upload-pack"
+            posted = headers | {"Content-Type": FETCH_TYPE}
+            return len(urllib3.request("POST", url, body=body, headers=posted, timeout=900).data)
+
+        with Watch(demo).running() as watch, ThreadPoolExecutor(CALLERS) as threads:
+            watch.begin("clones")
+            sizes = list(threads.map(cloned_bytes, [0, 1] * (CALLERS // 2)))
+            watch.begin("mirror")
+            source, login = f"http://{address_of(demo)}/huge.git", headers["Authorization"]
+            client.mirrors.add("copy", source, "pull", refs=["refs/**"], authorization=login)
+            assert not client.mirrors.sync("copy")[0].status.is_failing
+            watch.begin("end")
+
+        assert refs_of(demo.url("n1", "copy")) == refs_of(demo.url("n1", "huge"))
+
+    assert min(sizes) > len(pack) // 2
+    assert max(watch.added_mib.values()) <= ADDED_MIB_MAX
+    assert max(watch.waited_s.values()) <= WAITED_CPU_S_MAX
 
 
 def moved(branch, client, revision, old):
