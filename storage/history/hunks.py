@@ -17,6 +17,7 @@ from quorepo.storage.common_bytes import common_end, common_start
 from quorepo.storage.history.history_source import Hunk
 
 _TRIMMED_BLOCK = 1024
+_TRIMMED_BYTES_MIN = 16 * 1024  # of a patch's old text; libgit2 is faster with all of a shorter one
 _LOOKBEHIND_MAX = 50  # lines
 _COMPARED_BYTES_MAX = 4096
 _FLAGS = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
@@ -47,7 +48,7 @@ def patch(
     """Returns the hunks of a patch as text, and the numbers of added and deleted lines."""
     lines = 0
     # The trimming compares lines byte by byte.
-    if not ignores_space and (start := needless_head(old, new)):
+    if len(old) >= _TRIMMED_BYTES_MIN and not ignores_space and (start := needless_head(old, new)):
         for _ in range(context_lines):
             start = old.rfind(b"\n", 0, max(0, start - 1)) + 1
         heading = _LAST_HEADING.match(old, 0, start)

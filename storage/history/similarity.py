@@ -6,20 +6,27 @@ both. git counts chunks by a hash of 17 bits, so its score can be a little highe
 
 from __future__ import annotations
 
-import operator
 import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from quorepo.storage.history.changed_paths import Side
 from quorepo.storage.history.history_source import History
 
 SCORE_MAX = 60_000
-_CHUNKS = re.compile(rb"[^\n]{0,63}\n|[^\n]{1,64}")
+_CHUNKS = re.compile(rb"[^\n]{0,63}+.|.+", re.DOTALL)
 _BINARY_CHECK_BYTES = 8000
 _BYTES_PER_STEP = 4096  # of a budget
 _COST_OF_READING = 16  # comparisons; what is kept takes several times the memory of the file
+
+
+class _Chunks(NamedTuple):
+    """The chunks of a file. Most occur once, and sets intersect faster than counters."""
+
+    distinct: frozenset[bytes]
+    repeats: dict[bytes, int]  # how often a chunk occurs again
 
 
 class Similarity:
@@ -30,7 +37,7 @@ class Similarity:
         self.compared_bytes = 0  # of the smaller files, and more for each that was read
         self._history = history
         self._blob_bytes_max = blob_bytes_max
-        self._chunks: dict[bytes, Counter[bytes]] = {}
+        self._chunks: dict[bytes, _Chunks] = {}
         self._sizes: dict[bytes, int] = {}
 
     def score(self, old: Side, new: Side, min_score: int) -> int:
@@ -47,11 +54,9 @@ class Similarity:
         self._history.spend(smaller // _BYTES_PER_STEP)
         self.compared_bytes += smaller
         ours, theirs = self._chunks_of(old), self._chunks_of(new)
-        common = ours.keys() & theirs.keys()
-        counts = map(
-            min, map(ours.__getitem__, common), map(theirs.__getitem__, common), strict=True
-        )
-        copied: int = sum(map(operator.mul, map(len, common), counts, strict=True))
+        copied = sum(map(len, ours.distinct & theirs.distinct))
+        for chunk in ours.repeats.keys() & theirs.repeats.keys():
+            copied += len(chunk) * min(ours.repeats[chunk], theirs.repeats[chunk])
         return copied * SCORE_MAX // larger
 
     def candidates(
@@ -86,7 +91,7 @@ class Similarity:
             size = self._sizes[side.oid] = self._history.size(side.oid)
         return size
 
-    def _chunks_of(self, side: Side) -> Counter[bytes]:
+    def _chunks_of(self, side: Side) -> _Chunks:
         """Splits a blob into chunks, and counts each distinct chunk."""
         chunks = self._chunks.get(side.oid)
         if chunks is None:
@@ -95,5 +100,7 @@ class Similarity:
             self.compared_bytes += _COST_OF_READING * len(content)
             if b"\0" not in content[:_BINARY_CHECK_BYTES]:
                 content = content.replace(b"\r\n", b"\n")
-            chunks = self._chunks[side.oid] = Counter(_CHUNKS.findall(content))
+            counts = Counter(_CHUNKS.findall(content))
+            repeats = {chunk: count - 1 for chunk, count in counts.items() if count > 1}
+            chunks = self._chunks[side.oid] = _Chunks(frozenset(counts), repeats)
         return chunks

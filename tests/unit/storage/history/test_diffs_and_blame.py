@@ -230,3 +230,24 @@ def test_only_files_whose_sizes_allow_a_rename_are_scored(stored, monkeypatch, p
         assert numbers == sorted(numbers)
         assert possible <= set(numbers)
         assert len(numbers) <= len(possible) + 1  # the lower bound is rounded down
+
+
+def test_long_and_repeated_lines_are_scored_as_by_git(tmp_path: Path) -> None:
+    stored = StoredHistory(tmp_path / "r", 1, 1)
+    letters = random.Random(1).randbytes(500).hex().encode()  # git's hashes of these do not collide
+    lines = [letters[size : 2 * size] + b"\n" for size in (0, 62, 63, 64, 65, 200)]
+    texts = {
+        b"old": b"".join(lines * 3),
+        b"new": b"".join(lines * 2 + lines[::2] + [letters[-64:] + lines[1], lines[4]]),
+    }
+    trees = []
+    for name, text in texts.items():
+        blob = stored.git("hash-object", "-w", "--stdin", stdin=text).strip()
+        trees.append(stored.git("mktree", stdin=b"100644 blob %s\t%s\n" % (blob, name)).strip())
+    stored.store.add(stored.git("pack-objects", "--revs", "--stdout", stdin=b"\n".join(trees)))
+
+    history, names = stored.history, [oid.decode() for oid in trees]
+    changes = changed_paths(history, *map(bytes.fromhex, names))
+    [renamed], _ = find_renames(history, changes, RenameOptions())
+    expected = stored.lines("diff-tree", "-M", "--name-status", *names)
+    assert [f"R{renamed.similarity:03}\told\tnew"] == expected

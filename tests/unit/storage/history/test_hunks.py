@@ -60,7 +60,8 @@ def changed(chance: random.Random, lines: list[bytes], words: list[bytes]) -> li
     return result
 
 
-def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts() -> None:
+def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts(monkeypatch):
+    monkeypatch.setattr("quorepo.storage.history.hunks._TRIMMED_BYTES_MIN", 0)
     chance = random.Random(1)
     shortened = 0
     for _ in range(3000):
