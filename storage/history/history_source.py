@@ -37,6 +37,7 @@ _TREE_ENTRIES_CACHED_MAX = 200_000  # about 150 bytes each
 _VERSION_ITEMS_CACHED_MAX = 80_000  # about 130 bytes each
 _ANCESTORS_CACHED_MAX = 300_000  # commits of all tips together
 _UNCHANGED_COMMITS_CACHED_MAX = 50_000  # of all paths together; about 100 bytes each
+_SIZES_CACHED_MAX = 30_000  # about 130 bytes each
 ENTRIES_PER_STEP = 500  # of a tree that is looked through, whether or not it had to be read
 _EMPTY: Tree = {}
 
@@ -70,11 +71,12 @@ class Caches:
     """Parsed commits and trees of one repository; shared by its revisions, and by threads."""
 
     def __init__(self, earlier: Caches | None = None) -> None:
-        """Creates empty caches, but takes over the costly results of blame from `earlier`."""
+        """Creates empty caches, but takes over the costly results from `earlier`."""
         self.commits = CommitCache()
         self.trees: dict[bytes, Tree] = {}
         self.tree_entries = 0
         self.versions: VersionCache = earlier.versions if earlier else VersionCache()
+        self.plain_sizes: dict[bytes, int] = earlier.plain_sizes if earlier else {}
         self.unchanged_since: dict[bytes, dict[bytes, bytes]] = {}
         self.unchanged_commits = 0
         self.ancestors: dict[bytes, Ancestors] = {}
@@ -83,7 +85,7 @@ class Caches:
         """Returns about how much memory the caches hold."""
         ids = len(self.commits.kinds) + self.unchanged_commits
         ids += sum(map(len, list(self.ancestors.values())))
-        items = self.tree_entries + self.versions.items_held
+        items = self.tree_entries + self.versions.items_held + len(self.plain_sizes)
         return 400 * len(self.commits) + 200 * items + 100 * ids + 4 * self.commits.trees.kept
 
 
@@ -346,6 +348,17 @@ class History:
             cache.items_held = 0
         cache[key] = found
         cache.items_held += items + 2  # the key takes as much memory as two
+
+    def plain_size(self, oid: bytes) -> int | None:
+        """Returns the size of a blob if `note_plain` has cached it; else None."""
+        return self._caches.plain_sizes.get(oid)
+
+    def note_plain(self, oid: bytes, size: int) -> None:
+        """Caches the size of a blob that is no LFS pointer. Commits share most of their blobs."""
+        sizes = self._caches.plain_sizes
+        if len(sizes) >= _SIZES_CACHED_MAX:
+            sizes.clear()
+        sizes[oid] = size
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:
         """Maps a commit to the commit since which `path` is unchanged, as far as `remember` has

@@ -293,11 +293,17 @@ class LfsFilesOfTree(Query[list[tuple[bytes, int]]]):
 
 def _sized_blobs(history: History, tree: bytes, folder: bytes, after: bytes) -> Iterator[SizedBlob]:
     for entry in list_tree(history, tree, folder, recursive=True, after=after):
-        if entry.is_blob:
-            history.spend()
+        if not entry.is_blob:
+            continue
+        history.spend()
+        pointer, size = None, history.plain_size(entry.oid)
+        if size is None:
             size = history.objects.object_size(entry.oid)
-            pointer = lfs_pointer(history, entry.oid, size) if entry.mode != 0o120000 else None
-            yield SizedBlob(entry, size, pointer)
+            if entry.mode != 0o120000:  # a link is no pointer, but a file may share its blob
+                pointer = lfs_pointer(history, entry.oid, size)
+                if pointer is None:
+                    history.note_plain(entry.oid, size)
+        yield SizedBlob(entry, size, pointer)
 
 
 class Comparison(Struct):
@@ -359,13 +365,13 @@ class Changes(Query[Page[Change]]):
                 return Page(kept.items[start:stop], stop < count or kept.more, kept.truncated_by)
 
         changes, truncated_by = self.comparison.changes(history)
-        page = _page_of_paths(changes[self.offset :], max(self.limit, _READ_AHEAD), _path_bytes)
+        page = _page_of_paths(changes[self.offset :], max(self.limit, _READ_AHEAD), path_bytes)
         page.truncated_by = truncated_by
         return page
 
     def keep(self, history: History, found: Page[Change]) -> None:
         """Caches an answer for the queries of the next pages."""
-        size = _CHANGE_BYTES * len(found.items) + sum(map(_path_bytes, found.items))
+        size = _CHANGE_BYTES * len(found.items) + sum(map(path_bytes, found.items))
         key = self._key()
         history.keep(key, [(self.offset, found)], (size + len(key)) // _ITEM_BYTES)
 
@@ -373,8 +379,10 @@ class Changes(Query[Page[Change]]):
         return encode(replace(self.comparison, applies_attributes=False, found=None))
 
 
-def _path_bytes(change: Change) -> int:
-    return sum(len(side.path) for side in (change.old, change.new) if side)
+def path_bytes(change: Change) -> int:
+    """Returns the length of a change's old and new path together."""
+    old, new = change.old, change.new
+    return (len(old.path) if old else 0) + (len(new.path) if new else 0)
 
 
 class DiffTotals(Struct, tag=True):

@@ -4,15 +4,18 @@ import io
 import random
 
 import pytest
-from support.repositories.packing import PackStore, PackWriter, object_id
+from support.repositories.packing import PackStore, PackWriter, object_id, tree
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.history import queries, streams
 from quorepo.storage.history.history_source import Caches, History
-from quorepo.storage.history.trees import lfs_pointer, list_tree
-from quorepo.storage.packs.packfile import BLOB
+from quorepo.storage.history.trees import list_tree
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode
+
+SHORTEST_POINTER = b"version https://hawser.github.com/spec/v1\noid sha256:%s\nsize 0" % (b"a" * 64)
 
 
 @pytest.fixture(scope="module")
@@ -70,13 +73,30 @@ def test_an_unsorted_tree_is_listed_in_the_order_of_git(tmp_path, monkeypatch):
     assert paths == [b"a-/x", b"a.c", b"a/x", b"a0", b"b"]
 
 
-def test_the_shortest_lfs_pointer_is_recognized(tmp_path):
-    pointer = b"version https://hawser.github.com/spec/v1\noid sha256:%s\nsize 0" % (b"a" * 64)
+def test_blobs_have_the_sizes_of_git_and_each_is_measured_once(stored, monkeypatch):
+    history, measured, real = stored.history, [], PackSet.object_size
+    monkeypatch.setattr(PackSet, "object_size", lambda *it: measured.append(it[1]) or real(*it))
+    files = set()
+    for commit in stored.commits[:20]:
+        page = queries.Blobs(stored.tree(commit), b"", b"", 1000, lfs_only=False).answer(history)
+        listed = stored.lines("ls-tree", "-r", "--format=%(objectsize) %(path)", commit)
+        expected = [line for line in listed if not line.startswith("- ")]  # without submodules
+        assert [f"{blob.size} {blob.entry.path.decode()}" for blob in page.items] == expected
+        files.update(blob.entry.oid for blob in page.items if blob.entry.mode != 0o120000)
+    assert {measured.count(oid) for oid in files} == {1}
+
+
+def test_a_pointer_is_found_after_a_link_to_the_same_blob(tmp_path):
+    oid = object_id(BLOB, SHORTEST_POINTER)
+    root = tree(("120000", b"a", oid), ("100644", b"b", oid), ("100644", b"c", oid))
     store, writer = PackStore(tmp_path), PackWriter()
-    writer.whole(BLOB, pointer)
+    writer.whole(BLOB, SHORTEST_POINTER)
+    writer.whole(TREE, root)
     store.add(writer.finish())
-    found = lfs_pointer(History(store.packs), object_id(BLOB, pointer), len(pointer))
-    assert found == ("a" * 64, 0)
+
+    query = queries.Blobs(object_id(TREE, root), b"", b"", 10, lfs_only=False)
+    pointers = [blob.pointer for blob in query.answer(History(store.packs)).items]
+    assert pointers == [None, ("a" * 64, 0), ("a" * 64, 0)]
 
 
 @pytest.mark.parametrize("size", [1, 4, 1000])

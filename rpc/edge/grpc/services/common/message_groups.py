@@ -8,7 +8,7 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 INLINE_BYTES_MAX = 64 * 1024  # content that goes into a message of a group; more goes in chunks
-_GROUP_BYTES = 256 * 1024
+GROUP_BYTES = 256 * 1024
 
 
 class Group[MessageT: Message]:
@@ -25,7 +25,7 @@ class Group[MessageT: Message]:
         """Takes a message; True: the group is large enough to be sent."""
         self._messages.append(message)
         self._bytes += message.ByteSize()
-        return self._bytes >= _GROUP_BYTES
+        return self._bytes >= GROUP_BYTES
 
     def take(self) -> list[MessageT]:
         """Returns all messages, and empties the group."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncIterator
 
-from quorepo.rpc.edge.grpc.services.common.message_groups import INLINE_BYTES_MAX, Group
+from quorepo.rpc.edge.grpc.services.common.message_groups import GROUP_BYTES, INLINE_BYTES_MAX
 from quorepo.rpc.edge.grpc.services.common.read_messages import fill_change
-from quorepo.storage.history.queries import DiffTotals
+from quorepo.storage.history.queries import DiffTotals, path_bytes
 from quorepo.storage.history.streams import ChangedFile, Part
 from quorepo.v1 import diff_pb2
 
 _Response = diff_pb2.DiffResponse
+_FILE_BYTES = 180  # at most, of a changed file's message without its paths and its patch
 
 
 async def diff_messages(
@@ -28,11 +29,7 @@ async def diff_messages(
             digest.update(part)
             messages = stream.chunk(part)
         elif isinstance(part, ChangedFile):
-            change = diff_pb2.FileChange()
-            fill_change(change, part.change)
-            change.additions, change.deletions = part.additions, part.deletions
-            change.binary, change.patch_left_out = part.is_binary, part.is_left_out
-            messages = stream.change(change)
+            messages = stream.change(part)
         else:
             assert isinstance(part, DiffTotals)
             trailer = _Response.Trailer(
@@ -47,12 +44,24 @@ async def diff_messages(
             yield message
 
 
+def _fill(message: diff_pb2.FileChange, file: ChangedFile) -> None:
+    fill_change(message, file.change)
+    message.additions, message.deletions = file.additions, file.deletions
+    message.binary, message.patch_left_out = file.is_binary, file.is_left_out
+
+
+def _alone(file: ChangedFile) -> _Response:
+    response = _Response()
+    _fill(response.change, file)
+    return response
+
+
 class _OneByOne:
     def __init__(self, header: _Response.Header) -> None:
         self._header: _Response.Header | None = header
 
-    def change(self, change: diff_pb2.FileChange) -> list[_Response]:
-        return [*self._begin(), _Response(change=change)]
+    def change(self, file: ChangedFile) -> list[_Response]:
+        return [*self._begin(), _alone(file)]
 
     def chunk(self, chunk: bytes) -> list[_Response]:
         return [_Response(chunk=chunk)]
@@ -74,38 +83,50 @@ class _Grouped:
     """
 
     def __init__(self, header: _Response.Header) -> None:
-        self._header: _Response.Header | None = header
-        self._group: Group[diff_pb2.FileChange] = Group()
-        self._waiting: diff_pb2.FileChange | None = None
+        self._header: _Response.Header | None = header  # it is complete only with the first part
+        # Files are filled in where they are sent from, which saves three copies of each patch.
+        self._next = _Response()
+        self._bytes = 0
+        self._waiting: ChangedFile | None = None
 
-    def change(self, change: diff_pb2.FileChange) -> list[_Response]:
-        messages = self._settle()
-        self._waiting = change
+    def change(self, file: ChangedFile) -> list[_Response]:
+        messages = self._settle(b"")
+        self._waiting = file
         return messages
 
     def chunk(self, chunk: bytes) -> list[_Response]:
-        change = self._waiting
-        if change is None:
+        file = self._waiting
+        if file is None:
             return [_Response(chunk=chunk)]
-        if not change.patch and len(chunk) <= INLINE_BYTES_MAX:
-            change.patch = chunk
-            return []
-        # A patch comes in several chunks only when each but the last is larger than that.
+        # A patch comes in several chunks only when each but the last is larger than this.
+        if len(chunk) <= INLINE_BYTES_MAX:
+            return self._settle(chunk)
+
         self._waiting = None
-        before = [self._take()] if self._group or self._header is not None else []
-        return [*before, _Response(change=change), _Response(chunk=chunk)]
+        before = [self._take()] if self._bytes or self._header is not None else []
+        return [*before, _alone(file), _Response(chunk=chunk)]
 
     def end(self, trailer: _Response.Trailer) -> list[_Response]:
-        messages = self._settle()
-        last = self._take()
-        last.group.trailer.CopyFrom(trailer)
-        return [*messages, last]
+        messages = self._settle(b"")
+        self._next.group.trailer.CopyFrom(trailer)
+        return [*messages, self._take()]
 
-    def _settle(self) -> list[_Response]:
-        change, self._waiting = self._waiting, None
-        return [self._take()] if change is not None and self._group.add(change) else []
+    def _settle(self, patch: bytes) -> list[_Response]:
+        """Adds the waiting file, if any, to the group. Returns the group if it is full."""
+        file, self._waiting = self._waiting, None
+        if file is None:
+            return []
+
+        message = self._next.group.changes.add()
+        _fill(message, file)
+        message.patch = patch
+        self._bytes += _FILE_BYTES + path_bytes(file.change) + len(patch)
+        return [self._take()] if self._bytes >= GROUP_BYTES else []
 
     def _take(self) -> _Response:
-        header, self._header = self._header, None
-        group = _Response.ChangeGroup(changes=self._group.take(), header=header)
-        return _Response(group=group)
+        taken, self._next = self._next, _Response()
+        self._bytes = 0
+        if self._header is not None:
+            taken.group.header.CopyFrom(self._header)
+            self._header = None
+        return taken
