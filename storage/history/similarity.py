@@ -63,7 +63,7 @@ class Similarity:
         self, olds: Sequence[Side], news: Sequence[Side], min_score: int
     ) -> Iterator[tuple[Side, list[int]]]:
         """Yields each new file with the ascending indexes of the `olds` whose sizes allow a score
-        of `min_score`, which must be positive."""
+        of `min_score`, which must be positive. Raises TooMuchWork if they are too many to score."""
         news = [new for new in news if new.is_regular]
         numbers = [number for number, old in enumerate(olds) if old.is_regular]
         if not (news and numbers):
@@ -72,10 +72,16 @@ class Similarity:
         numbers.sort(key=lambda number: self._size(olds[number]))
         sizes = [self._size(olds[number]) for number in numbers]
 
-        for new in news:
-            size = self._size(new)
-            first = bisect_left(sizes, size * min_score // SCORE_MAX)
-            stop = bisect_right(sizes, size * SCORE_MAX // min_score)
+        spans = [
+            (
+                bisect_left(sizes, size * min_score // SCORE_MAX),
+                bisect_right(sizes, size * SCORE_MAX // min_score),
+            )
+            for size in map(self._size, news)
+        ]
+        self._history.require(sum(stop - first for first, stop in spans))  # a step for each score
+
+        for new, (first, stop) in zip(news, spans, strict=True):
             yield new, sorted(numbers[first:stop])
 
     def may_be_alike(self, old: Side, new: Side) -> bool:

@@ -251,3 +251,13 @@ def test_long_and_repeated_lines_are_scored_as_by_git(tmp_path: Path) -> None:
     [renamed], _ = find_renames(history, changes, RenameOptions())
     expected = stored.lines("diff-tree", "-M", "--name-status", *names)
     assert [f"R{renamed.similarity:03}\told\tnew"] == expected
+
+
+def test_no_file_is_read_for_more_rename_candidates_than_the_budget_allows(stored, monkeypatch):
+    history = History(stored.history.objects, budget=300)
+    monkeypatch.setattr(history, "size", lambda _oid: 100)
+    sides = [Side(b"%d" % number, 0o100644, b"%20d" % number) for number in range(40)]
+    changes = [Change(side, None) for side in sides[:20]]
+    changes += [Change(None, side) for side in sides[20:]]
+    with pytest.raises(TooMuchWork):  # a read would raise NotFound
+        find_renames(history, changes, RenameOptions())
