@@ -62,7 +62,7 @@ class FilePages:
             return page.redirect(spot.url("tree"))
 
         marks = Marks.of(page, "blob")
-        shows_pointer = bool(spot.pointer) and page.param("lfs") == "false"
+        shows_pointer = bool(spot.pointer) and "lfs" in marks.options
         if shows_pointer:
             spot = await self.history.read(page.view, spot.as_pointer, small=True)
 
@@ -122,7 +122,7 @@ class FilePages:
 
         code = await self._part(spot, text, marks)
         listed = await self.history.read(page.view, lambda history: ignored_commits(history, spot))
-        is_ignoring = page.param("ignore_revs") != "0"
+        is_ignoring = "ignore_revs" not in marks.options
         hunks = await self._hunks(spot, code.numbers, listed if is_ignoring else [])
 
         return await page.render(

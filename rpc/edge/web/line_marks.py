@@ -15,7 +15,8 @@ from quorepo.rpc.edge.web.spots import Spot
 from quorepo.rpc.edge.web.urls import query_of
 
 _LINES = re.compile(r"#?L?([1-9][0-9]{0,8})(?: *- *L?([1-9][0-9]{0,8}))?", re.IGNORECASE)
-_OPTIONS = {"blob": ("plain", "text", "lfs"), "blame": ("ignore_revs",)}
+# Each line's link repeats these, so their values must not come from the URL.
+_OPTIONS = {"blob": {"plain": "1", "text": "1", "lfs": "false"}, "blame": {"ignore_revs": "0"}}
 
 
 def lines_text(first: int, last: int) -> str:
@@ -46,16 +47,19 @@ class Marks:
     @property
     def options(self) -> dict[str, str]:
         """The parameters of the URL that choose how the file is shown."""
-        return {name: value for name in _OPTIONS[self.route] if (value := self.page.param(name))}
+        return {
+            name: value
+            for name, value in _OPTIONS[self.route].items()
+            if (given := self.page.param(name)) and value in (given, "1")  # any text means "1"
+        }
 
     def url(self, spot: Spot, route: str, **query: str) -> str:
-        """Returns the URL of a page of the file with these marks."""
-        return spot.url(route, **query, lines=self.text) + self._fragment
+        """Returns the URL of a page of the file at this place."""
+        return spot.url(route, **query, **self._place) + self._fragment
 
-    def permalink(self, spot: Spot, first_line: int) -> str:
-        """Returns this page's URL with the commit's id. The page begins at `first_line`."""
-        part = {"from": str(first_line)} if first_line > 1 and not self.lines else {}
-        return spot.permalink(self.route, **self.options, **part, lines=self.text) + self._fragment
+    def permalink(self, spot: Spot) -> str:
+        """Returns this page's URL with the commit's id."""
+        return spot.permalink(self.route, **self.options, **self._place) + self._fragment
 
     def number_links(self, numbers: range) -> list[str]:
         """Returns the relative URL of each line's number.
@@ -71,6 +75,11 @@ class Marks:
     @functools.cached_property
     def _link_start(self) -> str:
         return f"{query_of(dict(self.options))}{'&' if self.options else '?'}lines="
+
+    @property
+    def _place(self) -> dict[str, str]:
+        """The marks, or else the first line of the part of a large file."""
+        return {"lines": self.text} if self.lines else {"from": self.page.param("from")}
 
     @property
     def _fragment(self) -> str:

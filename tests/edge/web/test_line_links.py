@@ -81,12 +81,23 @@ def test_marks_open_a_documents_source_which_stays_when_they_are_cleared(get):
     assert (numbers(cleared), marked(cleared)) == ([1, 2, 3], {})
 
 
+def test_a_long_parameter_is_not_repeated_on_each_line(get):
+    value = "z" * 50
+    page = get(f"blob/main/a.txt?plain={value}&text={value}&lfs={value}")
+    assert (numbers(page)[-1], value in page.text) == (9, False)
+
+
 @pytest.mark.parametrize("name", LARGE)
 def test_a_hit_late_in_a_large_file_opens_its_line(get, name):
     [hit] = hits(get(f"search?q=needle&path=large/{name}"))
     page = get(hit)
     assert marked(page) == {LARGE[name].split("\n").index("needle") + 1: "needle"}
     assert len(page.body) < 4_200_000
+
+
+def test_a_part_stays_when_its_marks_are_cleared(get):
+    page = get(get("blob/main/large/huge?lines=2").link("Clear"))
+    assert (numbers(get(page.link("Permalink"))), marked(page)) == ([1, 2], {})
 
 
 def test_blame_shows_a_late_line_too(get):

@@ -24,7 +24,7 @@ READER, WRITER = "a-token-that-reads", "a-token-that-writes"
 PAGES = [
     "commits/{}", "commits/{}/file.txt", "commit/{}", "commit/{}?format=raw",
     "compare/{}", "compare/main...{}", "compare/{}...main", "compare/{}..main",
-    "search?q=e&rev={}", "search?q=e&in=names&rev={}",
+    "search?q=e&rev={}", "search?q=e&in=names&rev={}", "search?q=e&at={}",
     "tree/{}", "blob/{}/file.txt", "blame/{}/file.txt",
     "raw/{}/file.txt", "archive/{}.zip", "lfs/{}",
 ]  # fmt: skip
