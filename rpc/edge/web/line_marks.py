@@ -55,7 +55,7 @@ class Marks:
 
     def url(self, spot: Spot, route: str, **query: str) -> str:
         """Returns the URL of a page of the file at this place."""
-        return spot.url(route, **query, **self._place) + self._fragment
+        return spot.url(route, None, **query, **self._place) + self._fragment
 
     def permalink(self, spot: Spot) -> str:
         """Returns this page's URL with the commit's id."""

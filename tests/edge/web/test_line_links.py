@@ -95,9 +95,10 @@ def test_a_hit_late_in_a_large_file_opens_its_line(get, name):
     assert len(page.body) < 4_200_000
 
 
-def test_a_part_stays_when_its_marks_are_cleared(get):
-    page = get(get("blob/main/large/huge?lines=2").link("Clear"))
-    assert (numbers(get(page.link("Permalink"))), marked(page)) == ([1, 2], {})
+@pytest.mark.parametrize(("name", "line"), [("many", 25_001), ("huge", 1)])
+def test_a_part_stays_when_its_marks_are_cleared(get, name, line):
+    page = get(get(f"blob/main/large/{name}?lines={line}").link("Clear"))
+    assert (line in numbers(get(page.link("Permalink"))), marked(page)) == (True, {})
 
 
 def test_blame_shows_a_late_line_too(get):
