@@ -41,17 +41,24 @@ class ObjectTooLarge(TooMuchWork):
     """Raised for an object that only a worker may hold, or whose delta base is such an object."""
 
 
+class Preempted(Exception):
+    """Raised in a read that must give up its thread, and will start again.
+
+    It is no `TooMuchWork`, because some readers turn that into a shorter answer or a refusal.
+    """
+
+
 class ReadBudget:
     """What the event loop may still read from packs for a call."""
 
-    __slots__ = ("bytes_left", "is_abandoned", "objects_left", "steps_left")
+    __slots__ = ("bytes_left", "objects_left", "steps_left", "stop")
 
     def __init__(self, objects: int = _OBJECTS, size: int = _BYTES, steps: int = _STEPS) -> None:
         """Allows `objects` objects with `size` bytes in total, and `steps` rounds of loops."""
         self.objects_left = objects
         self.bytes_left = size
         self.steps_left: float = steps
-        self.is_abandoned = False  # the caller has left; another thread sets this
+        self.stop: type[Exception] | None = None  # the next step raises it; another thread sets it
 
     @property
     def is_spent(self) -> bool:
@@ -64,8 +71,8 @@ class ReadBudget:
             raise ObjectTooLarge
         self.objects_left -= 1
         self.bytes_left -= size
-        if self.bytes_left < 0 or self.objects_left < 0 or self.is_abandoned:
-            raise TooMuchWork
+        if self.bytes_left < 0 or self.objects_left < 0 or self.stop:
+            raise self.stop or TooMuchWork
 
 
 class ThreadBudget(ReadBudget):
@@ -81,6 +88,18 @@ class ThreadBudget(ReadBudget):
     def extend(self) -> None:
         """Allows a long read."""
         self.objects_left, self.bytes_left, self.steps_left = LONG_READ
+
+    def abandon(self) -> None:
+        """Ends the read at its next step, because its caller has left."""
+        self.stop = TooMuchWork
+
+    def preempt(self) -> None:
+        """Makes the read's next step raise Preempted."""
+        self.stop = Preempted
+
+    def resume(self) -> None:
+        """Lets a preempted read start again."""
+        self.stop = None
 
 
 _budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
@@ -116,8 +135,8 @@ def spend(steps: float = 1) -> None:
     """
     if (budget := _budget.get()) is not None:
         budget.steps_left -= steps
-        if budget.steps_left < 0 or budget.is_abandoned:
-            raise TooMuchWork
+        if budget.steps_left < 0 or budget.stop:
+            raise budget.stop or TooMuchWork
 
 
 def take_long() -> None:

@@ -82,10 +82,10 @@ class _Tally:
 class Shares(_Tally):
     """Shares a limited number of slots fairly among callers, and refuses instead of queueing."""
 
-    def __init__(self, count_max: int) -> None:
+    def __init__(self, count_max: int, *, has_reserve: bool = True) -> None:
         super().__init__()
         self._count_max = count_max
-        self.reserve = max(1, count_max // _FOR_OTHERS)
+        self.reserve = max(1, count_max // _FOR_OTHERS) if has_reserve else 0
 
     def has_capacity(self, caller: str) -> bool:
         """Whether the caller gets another slot.
@@ -323,8 +323,10 @@ class Slots:
     """A semaphore that shares its slots fairly among callers, as `Shares` does, with no limit on
     the queue or the wait. One event loop owns it."""
 
-    def __init__(self, count_max: int, hooks: LineHooks = NO_HOOKS) -> None:
-        self.shares = Shares(count_max)
+    def __init__(
+        self, count_max: int, hooks: LineHooks = NO_HOOKS, *, has_reserve: bool = True
+    ) -> None:
+        self.shares = Shares(count_max, has_reserve=has_reserve)
         self.line: Line[None] = Line(sys.maxsize, sys.maxsize, hooks=hooks)
 
     def ask(self, caller: str) -> Waiter[None]:

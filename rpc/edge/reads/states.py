@@ -6,7 +6,8 @@ Must not know what a repository or a view is.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import functools
+from collections.abc import Awaitable, Callable, Mapping
 from sqlite3 import Connection
 
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
@@ -18,6 +19,7 @@ from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S, Confirmations
 from quorepo.rpc.edge.reads.loads import Loads, NeedsLoad
+from quorepo.rpc.edge.reads.long_reads import LongReads
 from quorepo.rpc.edge.reads.member_settings import MemberSettings
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.query_workers import Queries
@@ -68,14 +70,14 @@ class States:
         self.nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
         self.confirmations = Confirmations(core, self.groups)
         self._threads = FairThreads(_READER_THREADS, "reads")
-        self._long_threads = FairThreads(1, "long reads")
+        self._long_reads = LongReads()
         self._without_tier_at: int | None = None  # a `change_number`
 
     def close(self) -> None:
         """Ends the reader threads, and closes the state files."""
         self.confirmations.close()
         self._threads.close(wait=True)
-        self._long_threads.close(wait=True)
+        self._long_reads.close()
         self.nonblocking.close()
         for reader in self.readers.values():
             reader.close()
@@ -114,28 +116,30 @@ class States:
 
         `function` must be safe to run again, because it restarts when it needs packs that have no
         lease or were evicted, an excerpt from a worker, or the budget of a long read. Long reads
-        take turns in a thread of their own, so they delay no short read. A read whose caller has
-        left ends at its next step.
+        take turns in threads of their own, so they delay no short read, and one may be preempted
+        there. A read whose caller has left ends at its next step.
 
         Raises:
             ReadTooLarge: it exceeds the largest budget, or one of its own.
             Unavailable: its packs cannot be loaded, or too many jobs wait for a worker.
         """
-        budget, threads = ThreadBudget(), self._threads
+        budget, is_long = ThreadBudget(), False
+        run: Callable[[Callable[[], T]], Awaitable[T]] = self._threads.run
         while True:
             try:
-                return await self._with_packs(threads, lambda: at_once(function, budget))
+                return await self._with_packs(run, lambda: at_once(function, budget))
             except NeedsExcerpt as need:
                 job, repository = need.job, need.repository
             except TooMuchWork:
-                if not budget.is_spent or threads is self._long_threads:
+                if not budget.is_spent or is_long:
                     raise ReadTooLarge from None
                 budget.extend()
-                threads = self._long_threads
+                is_long = True
+                run = functools.partial(self._long_reads.run, budget)
                 self._metrics.queries.labels("long_read", "edge").inc()
                 continue
             except asyncio.CancelledError:
-                budget.is_abandoned = True
+                budget.abandon()
                 raise
 
             self._metrics.queries.labels(job.name, "worker").inc()
@@ -143,11 +147,13 @@ class States:
             if not keep_excerpt(budget, job, found):
                 raise ReadTooLarge
 
-    async def _with_packs[T](self, threads: FairThreads, function: Callable[[], T]) -> T:
+    async def _with_packs[T](
+        self, run: Callable[[Callable[[], T]], Awaitable[T]], function: Callable[[], T]
+    ) -> T:
         """Runs `function` in a thread, and again after loading the packs that it needs."""
         for loads_left in reversed(range(_LOADS_MAX)):
             try:
-                return await threads.run(function)
+                return await run(function)
             except NeedsLoad as need:
                 repository = need.repository
             except AbsentPack as error:

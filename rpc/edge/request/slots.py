@@ -45,12 +45,14 @@ def line_hooks(metrics: EdgeMetrics, queue: str) -> LineHooks:
 class FairThreads:
     """A thread pool that users share fairly.
 
-    One user may occupy `count` threads. The pool keeps some more threads in reserve for others.
+    One user may occupy `count` threads. With `has_reserve`, the pool has some more for others.
     """
 
-    def __init__(self, count: int, name: str, *, daemon: bool = False) -> None:
+    def __init__(
+        self, count: int, name: str, *, daemon: bool = False, has_reserve: bool = True
+    ) -> None:
         """With `daemon`, a call that waits for another server does not delay the node's stop."""
-        self._slots = Slots(count)
+        self._slots = Slots(count, has_reserve=has_reserve)
         count += self._slots.shares.reserve
         self._threads = DaemonThreads(count, name) if daemon else ThreadPoolExecutor(count, name)
 
@@ -58,8 +60,11 @@ class FairThreads:
         """Ends the threads."""
         self._threads.shutdown(wait=wait, cancel_futures=True)
 
-    async def run[T](self, function: Callable[[], T]) -> T:
-        """Waits for the current user's turn, and calls `function` in a thread."""
+    async def run[T](
+        self, function: Callable[[], T], on_start: Callable[[], None] | None = None
+    ) -> T:
+        """Waits for the current user's turn, and calls `function` in a thread. The event loop calls
+        `on_start` just before that."""
         loop, waiter, call = asyncio.get_running_loop(), self._slots.ask(user_served()), None
 
         def end_later(_call: object) -> None:
@@ -68,6 +73,8 @@ class FairThreads:
 
         try:
             await waiter.given
+            if on_start is not None:
+                on_start()
             call = self._threads.submit(function)
             return await asyncio.wrap_future(call)
         finally:

@@ -4,11 +4,13 @@ import asyncio
 import threading
 
 import pytest
-from support.waiting import PATIENCE_S
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.reads.states import ReadTooLarge
+from quorepo.rpc.edge.request.request_context import RequestContext
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.packs import read_budget
-from quorepo.storage.packs.read_budget import LONG_READ, SHORT_READ, TooMuchWork, spend
+from quorepo.storage.packs.read_budget import LONG_READ, SHORT_READ, TooMuchWork, spend, take_long
 
 
 @pytest.fixture
@@ -67,3 +69,95 @@ def test_a_read_ends_when_its_caller_has_left(api, states):
 
     api.under_test.do(leave())
     assert ended.wait(PATIENCE_S)
+
+
+class LongRead:
+    """A long read of a user in a repository. It takes steps until it is released."""
+
+    def __init__(self, edge, user, repository):
+        self.starts, self.is_running, self._released = 0, False, threading.Event()
+        self._task = asyncio.create_task(self._request(edge, user, repository))
+
+    async def _request(self, edge, user, repository):
+        with RequestContext(edge.guard, Identity(user)) as ctx:
+            ctx.name_repository(repository)
+            return await edge.states.in_thread(self._read)
+
+    def _read(self):
+        take_long()
+        self.starts += 1
+        self.is_running = True
+        try:
+            while not self._released.wait(0.005):
+                spend()
+        except TooMuchWork:
+            return "a shorter answer"
+        finally:
+            self.is_running = False
+        return "whole"
+
+    async def result(self):
+        self._released.set()
+        return await self._task
+
+
+@pytest.fixture
+def start(api):
+    """Returns a function that starts a `LongRead`, and waits until it runs or is queued."""
+    node, reads = api.under_test, []
+    restarts = node.edge.metrics.queries.labels("long_read", "edge")._value
+
+    async def create(*arguments):
+        return LongRead(node.edge, *arguments)
+
+    def started(user, repository):
+        before = restarts.get()
+        reads.append(node.do(create(user, repository)))
+        eventually(lambda: restarts.get() > before, what="the read leaves the short threads")
+        return reads[-1]
+
+    async def finish():
+        return await asyncio.gather(*(read.result() for read in reads))
+
+    yield started
+    assert node.do(finish()) == ["whole"] * len(reads)
+
+
+def runs(*reads):
+    eventually(lambda: all(read.is_running for read in reads), what="the reads run")
+
+
+def test_long_reads_of_one_repository_delay_none_of_another(start):
+    first, *queued = (start("forge", "large") for _ in range(3))
+
+    runs(first, start("forge", "other"))
+
+    assert [read.starts for read in queued] == [0, 0]
+
+
+def test_a_second_thread_is_given_up_for_another_user(api, start):
+    first = start("forge", "one")
+    runs(first)
+    second = start("forge", "two")
+    runs(second)
+    third = start("forge", "three")
+
+    other = start("ada", "one")
+    runs(first, other)
+    assert (second.is_running, third.starts) == (False, 0)
+
+    for read in (other, third):
+        api.under_test.do(read.result())
+    runs(first, second)
+    assert (first.starts, second.starts) == (1, 2)
+
+
+def test_repositories_take_turns_while_another_user_has_a_thread(api, start):
+    first, other = start("forge", "large"), start("ada", "large")
+    runs(first, other)
+    same, different = start("forge", "large"), start("forge", "other")
+
+    api.under_test.do(first.result())
+
+    runs(different, other)
+    assert (same.starts, other.starts) == (0, 1)
