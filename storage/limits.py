@@ -166,7 +166,7 @@ class StorageLimits:
         ge=8,
         description="Idle packs that one process keeps open. For recently read repositories, the "
         "serving process keeps four times as many. A worker also keeps all packs of the repository "
-        "of its last job.",
+        "of its last job. Fewer stay open if they take much memory.",
     )
 
     def inflated_bytes_max(self, pack_bytes: int) -> int:

@@ -83,10 +83,9 @@ class Caches:
 
     def estimated_bytes(self) -> int:
         """Returns about how much memory the caches hold."""
-        ids = len(self.commits.kinds) + self.unchanged_commits
-        ids += sum(map(len, list(self.ancestors.values())))
+        ids = self.unchanged_commits + sum(map(len, list(self.ancestors.values())))
         items = self.tree_entries + self.versions.items_held + len(self.plain_sizes)
-        return 400 * len(self.commits) + 200 * items + 100 * ids + 4 * self.commits.trees.kept
+        return self.commits.estimated_bytes() + 200 * items + 100 * ids
 
 
 class History:

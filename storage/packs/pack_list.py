@@ -10,13 +10,15 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
+from quorepo.storage.packs.pack_memory import Counted
 from quorepo.storage.packs.packfile import PackFile
 
 # A push brings a handful, and some dozen pushes may share a pack. Most of many packs are such.
 _SMALL_PACK_OBJECTS_MAX: Final = 512
+_INDEXED_BYTES: Final = 270  # of memory, for one object in the lookup table
 
 
-class PackList:
+class PackList(Counted):
     """An append-only list of packs, with one lookup table for the objects of its small packs.
 
     It is thread-safe. At every moment, each pack is listed by `unindexed` or has all its objects in
@@ -26,6 +28,7 @@ class PackList:
     __slots__ = ("__weakref__", "_lock", "_unindexed", "digests", "packs", "searches", "small")
 
     def __init__(self, packs: Sequence[PackFile] = ()) -> None:
+        super().__init__()
         self.packs: tuple[PackFile, ...] = ()
         self.digests: tuple[bytes, ...] = ()
         # Object id to (place of its first indexed pack in the list, (pack, offset)).
@@ -60,7 +63,13 @@ class PackList:
                     if known is None or known[0] > place:
                         self.small[oid] = place, (pack, offset)
                 del self._unindexed[pack]
+                self.note_kept(_INDEXED_BYTES * pack.object_count)
         return True
+
+    def counted_parts(self) -> list[Counted]:
+        """Returns everything whose memory this list keeps."""
+        packs = self.packs
+        return [self, *packs, *(pack.shared for pack in packs)]
 
 
 def common_length(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> int:

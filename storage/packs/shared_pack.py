@@ -15,6 +15,7 @@ from pathlib import Path
 from quorepo.storage.disk.mapped_files import UnmappedFile
 from quorepo.storage.packs.entry_table import EntryTable
 from quorepo.storage.packs.index_tables import Contents, PackIndex
+from quorepo.storage.packs.pack_memory import Counted
 
 FileIdentity = tuple[int, int, int]  # inode, time of modification and size
 
@@ -30,7 +31,7 @@ def file_identity(path: Path | str) -> FileIdentity | None:
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
-class SharedPack:
+class SharedPack(Counted):
     """The open files of a pack, and the key of the caches that depend on its bytes alone.
 
     The bytes are shared with the results, so `PackFile.is_sound` checks what those were read from.
@@ -51,6 +52,7 @@ class SharedPack:
     )
 
     def __init__(self, path: Path | str) -> None:
+        super().__init__()
         self._path = path
         self._identity: FileIdentity | None = None  # unknown until a second repository asks
         self.number = next(_numbers)  # of this object in this process, for caches

@@ -31,6 +31,7 @@ _WALKED_MAX = 20_000  # commits of one fork that this process keeps
 _ANSWERS_MAX = 100_000  # of workers, about one fork
 _FORKS_CACHED_MAX = 256
 _IDS_CACHED_MAX = 300_000  # of all forks together; about 150 bytes each
+_USES_PER_TRIM = 32
 
 
 class NeedsLongWalk(Exception):
@@ -55,6 +56,10 @@ class _Fork:
         # By object: None if it is known to be reached, else the counter up to which it is not.
         self.answers: dict[bytes, int | None] = {}
 
+    def growth(self) -> int:
+        """Returns how many ids the checks have added to the values of the refs."""
+        return len(self.reach.found) - len(self.values) + len(self.answers)
+
 
 class Forks:
     """Checks and caches which objects a fork's refs ever reached, so that the rest stay hidden.
@@ -66,6 +71,7 @@ class Forks:
         self._ids_max = memory.limit(_IDS_CACHED_MAX)
         self._readers = readers
         self._forks: LRUCache[tuple[str, Epoch], _Fork] = LRUCache(_FORKS_CACHED_MAX)
+        self._uses = itertools.count(1)
         self._lock = threading.Lock()
 
     def values(self, view: RepositoryView) -> RefValues | None:
@@ -119,6 +125,10 @@ class Forks:
             if key not in forks:
                 trim(forks, self._ids_max, lambda one: len(one.reach.found) + len(one.answers))
                 forks[key] = _Fork()
+            elif next(self._uses) % _USES_PER_TRIM == 0:  # walks and answers grow in place
+                own = forks.pop(key)
+                trim(forks, self._ids_max, _Fork.growth)
+                forks[key] = own
             return forks[key]
 
     @contextlib.contextmanager

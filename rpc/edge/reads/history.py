@@ -171,7 +171,7 @@ class HistoryReads:
                 self._uses_since_trim = 0
                 trim(self._caches, self._cached_bytes_max, Caches.estimated_bytes)
             caches = self._caches.get(key)
-            if caches is None or len(caches.commits) + caches.tree_entries // 2 > _CACHED_MAX:
+            if caches is None or _cached_count(caches) > _CACHED_MAX:
                 caches = self._caches[key] = Caches(caches)
         if foreign:
             return History(view.packs, caches, budget, functools.partial(self._nameable, foreign))
@@ -363,6 +363,10 @@ class HistoryReads:
                 raise
             what = f"the query {label!r}"
             raise took_too_long(self._api, what, timeout_s, timeout_limit) from None
+
+
+def _cached_count(caches: Caches) -> int:
+    return len(caches.commits) + caches.commits.extra + caches.tree_entries // 2
 
 
 def remove_streams_of(data_dir: Path, pid: int) -> None:

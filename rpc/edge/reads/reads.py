@@ -55,7 +55,6 @@ Consistency = Literal["linearizable", "local"]
 
 _PEELED_MAX = 262_144  # entries, about 100 bytes each
 _VIEW_COST_MAX = 1_000_000  # refs and packs of all cached views together
-_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached views hold open together
 _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
 # What the event loop reads to renew a view: mostly a fifth of a millisecond. Only after packs
 # were replaced does it read all their rows.
@@ -91,8 +90,7 @@ class Reads:
             group: RefTables(reader, states.layout(group), pack_cache, self._peeled)
             for group, reader in states.readers.items()
         }
-        held_open_max = _HELD_OPEN * pack_cache.open_packs_max
-        self._views = ViewCache(memory.limit(_VIEW_COST_MAX), held_open_max)
+        self._views = ViewCache(memory.limit(_VIEW_COST_MAX), pack_cache)
         self.used_files = UsedFiles(self._views.take_used)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         # A reader thread calls this with every new view.

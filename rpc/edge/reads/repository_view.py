@@ -33,6 +33,7 @@ from quorepo.storage.git.protocol.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
 from quorepo.storage.names import AT
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_memory import Counted
 from quorepo.storage.packs.pack_set import (
     PackCache,
     PackSet,
@@ -211,6 +212,11 @@ class RepositoryView:
         """Whether this view holds any of these packs open."""
         held = self._packs or self._packs_before
         return held is not None and held.holds_any(packs)
+
+    def counted_parts(self) -> list[Counted]:
+        """Returns everything whose memory this view's open packs keep."""
+        held = self._packs or self._packs_before
+        return [] if held is None else held.counted_parts()
 
     def let_packs_close(self) -> None:
         """Releases the open packs; the next reader opens them again."""

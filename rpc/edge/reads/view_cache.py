@@ -1,6 +1,6 @@
 """Caches the newest view of each recently read repository, and tracks their open packs.
 
-Owns how many are kept, and how many packs stay open for them. Must not know how one is made.
+Owns how many are kept, and which packs stay open for them.
 """
 
 from __future__ import annotations
@@ -10,19 +10,25 @@ import threading
 from collections.abc import Set
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.packs.pack_memory import MemoryLimit
+from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import PackFile
 
 # Repositories whose packs stay open however many they are: many commits a second to a few of them
 # leave many packs until those are consolidated, and each commit would open all of them again.
 _HELD_OPEN_MIN = 8
+_HELD_OPEN = 4  # times the limits of the pack cache, for the packs that all views hold open
 
 
 class ViewCache:
     """An LRU cache of each repository's newest view, bounded by refs and packs in total."""
 
-    def __init__(self, cost_max: int, open_packs_max: int) -> None:
+    def __init__(self, cost_max: int, pack_cache: PackCache) -> None:
         """`cost_max` limits the refs and packs of all views together, plus 100 for each view.
-        `open_packs_max` limits the packs that they hold open; the last few views may exceed it."""
+
+        The limits of the packs that they hold open follow those of `pack_cache`. The last few views
+        may exceed their number, and the last one their memory.
+        """
         self._cost_max = cost_max
         self._cost = 0
         # No LRUCaches, because what leaves them has packs to close, and the newest few must stay.
@@ -30,7 +36,9 @@ class ViewCache:
         # How many packs of which repository are held open.
         self._open: collections.OrderedDict[str, int] = collections.OrderedDict()
         self._open_packs = 0
-        self._open_packs_max = open_packs_max
+        self._open_packs_max = _HELD_OPEN * pack_cache.open_packs_max
+        self._memory = MemoryLimit(_HELD_OPEN * pack_cache.memory.bytes_max)
+        self._pack_cache = pack_cache
         self._used: set[str] = set()  # since `take_used`
         self._lock = threading.Lock()
 
@@ -43,6 +51,7 @@ class ViewCache:
                 self._views.move_to_end(repository_id)
                 if repository_id in self._open:
                     self._open.move_to_end(repository_id)
+            self._trim()  # open packs grow as they are read
             return view
 
     def put(self, view: RepositoryView) -> None:
@@ -89,6 +98,16 @@ class ViewCache:
         self._open[view.repository_id] = held
         while self._open_packs > self._open_packs_max and len(self._open) > _HELD_OPEN_MIN:
             self._close(next(iter(self._open)))
+        self._trim()
+
+    def _trim(self) -> None:
+        """Closes the packs that exceed the limit on memory. Mostly it returns at once."""
+        if (tally := self._memory.due_tally()) is None:
+            return
+        for age, repository_id in enumerate(reversed(list(self._open))):
+            if not tally.add(self._views[repository_id].counted_parts(), always=not age):
+                self._close(repository_id)
+        self._pack_cache.trim()  # it may hold the same packs
 
     def _close(self, repository_id: str) -> None:
         self._open_packs -= self._open.pop(repository_id)

@@ -19,6 +19,7 @@ from quorepo.storage.packs.packfile import PackFile
 _STEPS_MAX = 1000  # from an entry to earlier versions
 _LOOKUPS_PER_OBJECT = 40  # of those versions by id, on average
 _CACHED_BASES_MAX = 500  # objects of a pack; most fetches read the same few pushes
+_CACHED_BASE_BYTES = 100
 
 
 class _HeaderBases(dict[int, int]):
@@ -38,6 +39,7 @@ class _HeaderBases(dict[int, int]):
                 raise pack.damaged(offset, "delta without a base") from None
         if len(self) < _CACHED_BASES_MAX:
             self[number] = base
+            pack.note_kept(_CACHED_BASE_BYTES)
         return base
 
 

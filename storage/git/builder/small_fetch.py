@@ -7,8 +7,9 @@ worker takes two. This module gives up when a pack is not open or the fetch turn
 
 from __future__ import annotations
 
+import contextlib
 import io
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.builder.pack_builder import form_for
@@ -27,6 +28,7 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import charge, give_up
 
 _SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
+_CACHED_BYTES_MAX = 2 * 1024 * 1024  # of commits and trees, for one revision
 
 _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
 
@@ -61,8 +63,12 @@ def small_pack(
     commits = _commits.get(objects)
     if commits is None:
         give_up()
+        commits = CommitCache()
     reader = _CountingReader(objects, commits)
-    selection = select_objects(reader, request, negotiation, tags, _stay_small, uses_tables=False)
+    with _counting_growth(objects, commits):
+        selection = select_objects(
+            reader, request, negotiation, tags, _stay_small, uses_tables=False
+        )
     for pack, part in selection.parts.items():
         offsets, ends, _, _ = pack.entry_table()
         for number in part.numbers():
@@ -70,6 +76,19 @@ def small_pack(
     file = io.BytesIO()
     write_pack(file, selection, form_for(request, negotiation))
     return file.getvalue()
+
+
+@contextlib.contextmanager
+def _counting_growth(objects: PackSet, commits: CommitCache) -> Iterator[None]:
+    """Counts the largest size of a revision's cache as memory of its packs, and replaces a full
+    cache."""
+    try:
+        yield
+    finally:
+        size = commits.estimated_bytes()
+        objects.note_kept(max(0, size - objects.kept_bytes))
+        if size > _CACHED_BYTES_MAX:
+            _commits[objects] = CommitCache()
 
 
 def _stay_small(count: int) -> None:

@@ -3,7 +3,8 @@
 Owns the content of the derived file `objects/info/quorepo-<digest of the pack>.commits`
 (`derived.py`). It is never asked whether an object exists: it belongs to one pack, by digest, and
 carries a checksum; what is not exactly as expected is rebuilt from the pack. Packs of few objects
-get no file, they are scanned when first needed.
+get no file unless their commits have very many parents. They are scanned when first needed, and
+count as memory of the open pack (`storage/packs/pack_memory.py`).
 
 The generation is git's "corrected commit date" (gitformat-commit-graph(5)): the committer date, or
 one more than the largest generation of a parent. So it grows from parent to child however
@@ -20,11 +21,13 @@ from __future__ import annotations
 import hashlib
 import mmap
 import struct
+import sys
 from array import array
 from binascii import Error as HexError
 from binascii import unhexlify
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from itertools import chain
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -32,6 +35,7 @@ from quorepo.storage.disk.layout import COMMITS_KIND
 from quorepo.storage.errors import CorruptPack, LimitExceeded
 from quorepo.storage.git.tables.derived import has_derived, read_verified, write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.packs.pack_memory import ID_BYTES
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, PackFile
 from quorepo.storage.packs.read_budget import ObjectTooLarge, give_up, leave_to_worker, spend
@@ -43,6 +47,12 @@ _HEADER = struct.Struct(">8sH32sLL32s")
 _FANOUT = struct.Struct(">256L")
 # Packs of fewer objects are scanned by every process that reads them.
 GRAPH_OBJECTS_MIN = 2000
+# But such a pack gets a file if its parsed commits take more than any ordinary pack's.
+_HEAVY_OBJECTS_MIN, _HEAVY_BYTES_MIN = 200, 2 * 1024 * 1024
+_PARSED_BYTES_MAX = 32 * 1024 * 1024  # of one repository's graphs, outside the workers
+# In memory: a parsed commit without its parents, a fork's copy of one, and a mapped graph.
+_COMMIT_BYTES, _COPIED_BYTES, _MAPPED_BYTES = 400, 170, 11_000
+_PARENTS_PER_STEP = 10  # of a read budget
 _SCANNED_AT_ONCE_MAX = 100
 _SCANNED_IDS_MAX = 128  # a search in so many bytes takes as long as one step of a bisection
 _GENERATION_MAX = (1 << 64) - 1
@@ -64,14 +74,17 @@ class Commit(NamedTuple):
 class CommitGraph:
     """A table of one pack's commits for fast history walks, like git's commit-graph.
 
-    Immutable; `get` is all that walks need.
+    Immutable once it is published; `get` is all that walks need. `parsed` has the commits, and
+    `parsed_bytes` their size in memory, unless the graph is read from a file.
     """
 
-    def __init__(self, commits: Mapping[bytes, Commit]) -> None:
+    def __init__(self, commits: dict[bytes, Commit]) -> None:
         self.get: Callable[[bytes], Commit | None] = commits.get
         self.count = len(commits)
         self._commits: Mapping[bytes, Commit] | _MappedCommits = commits
         self._sorted: list[bytes] | None = None
+        self.parsed = commits
+        self.parsed_bytes = _COMMIT_BYTES * self.count + ID_BYTES * self.parent_count()
 
     @classmethod
     def from_file(cls, contents: mmap.mmap) -> CommitGraph:
@@ -93,7 +106,7 @@ class CommitGraph:
         commits = self._commits
         if isinstance(commits, _MappedCommits):
             return commits.parent_count
-        return sum(len(commit.parents) for commit in commits.values())
+        return sum([len(commit.parents) for commit in commits.values()])
 
     def oid_at(self, position: int) -> bytes:
         """The commit at a place among `oids`."""
@@ -221,41 +234,101 @@ def is_nearly_read(objects: PackSet) -> bool:
 
 def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
     give_up()
-    known = [_graphs[pack].get for pack in objects.packs if pack in _graphs]
-    unread = []
     for pack in missing:
-        graph = None
-        if pack.object_count >= GRAPH_OBJECTS_MIN:
-            graph = _read(pack)
-        if graph is None:
-            unread.append(pack)
-        else:
-            _graphs[pack] = graph
-            known.append(graph.get)
+        if _may_have_file(pack) and (graph := _read(pack)) is not None:
+            _keep(pack, graph)
 
-    found = {pack: _commits_of(objects, pack) for pack in unread}
-    _assign_generations(list(found.values()), known)
+    found: dict[PackFile, CommitGraph] = {}  # their generations are still to be assigned
+    bytes_left = _bytes_left(objects)
+    for pack in missing:
+        if pack in _graphs:
+            continue
+        graph = found[pack] = _scan(objects, pack, bytes_left)
+        bytes_left -= graph.parsed_bytes
+        # Stored as early as possible, so that one such pack is in memory at a time, and a read that
+        # is cancelled has still made progress.
+        if _is_heavy(pack, graph) and _has_all_parents(objects, found):
+            _finish(objects, found)
+            found = {}
+            bytes_left = _bytes_left(objects)
+    _finish(objects, found)
 
-    width = objects.object_format.hash_bytes
-    large = [pack for pack in found if pack.object_count >= GRAPH_OBJECTS_MIN]
-    if large and are_sources_sound(objects, large):
-        for pack in large:
-            write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack]))
-    _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
+
+def _bytes_left(objects: PackSet) -> int:
+    graphs = filter(None, map(_graphs.get, objects.packs))
+    return _PARSED_BYTES_MAX - sum(graph.parsed_bytes for graph in graphs)
 
 
-def _commits_of(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
-    """Returns a new table of a pack's commits, whose generations are still to be assigned."""
+def _may_have_file(pack: PackFile) -> bool:
+    return pack.object_count >= min(GRAPH_OBJECTS_MIN, _HEAVY_OBJECTS_MIN)
+
+
+def _is_heavy(pack: PackFile, graph: CommitGraph) -> bool:
+    """Returns whether a pack of few objects gets a file too, for the parents of its commits."""
+    is_small = _HEAVY_OBJECTS_MIN <= pack.object_count < GRAPH_OBJECTS_MIN
+    return is_small and graph.parsed_bytes > _HEAVY_BYTES_MIN
+
+
+def _scan(objects: PackSet, pack: PackFile, bytes_max: int) -> CommitGraph:
+    """Returns a new graph of a pack's commits, whose generations are still to be assigned."""
     if (scanned := _scanned.get(pack.shared)) is not None:
-        return dict(scanned)
+        return CommitGraph(dict(scanned))
 
     if pack.object_count >= GRAPH_OBJECTS_MIN:  # later forks map its file
         spend(pack.object_count)
-        return scan_commits(objects, pack)
+        return CommitGraph(scan_commits(objects, pack, bytes_max))
 
-    # Kept at once, so that a read whose budget ends at a later pack has still made progress.
-    commits = _scanned[pack.shared] = scan_commits(objects, pack)
-    return commits
+    graph = CommitGraph(scan_commits(objects, pack, bytes_max))
+    if not _is_heavy(pack, graph):
+        # Kept at once, so that a read whose budget ends at a later pack has still made progress.
+        _scanned[pack.shared] = graph.parsed
+        pack.shared.note_kept(graph.parsed_bytes)
+    return graph
+
+
+def _known(objects: PackSet) -> list[Callable[[bytes], Commit | None]]:
+    return [graph.get for graph in map(_graphs.get, objects.packs) if graph and graph.count]
+
+
+def _has_all_parents(objects: PackSet, found: Mapping[PackFile, CommitGraph]) -> bool:
+    """Returns whether the generations of `found` depend on no pack that is still to be scanned."""
+    known = [graph.get for graph in found.values()] + _known(objects)
+    for graph in found.values():
+        parents = set(chain.from_iterable(commit.parents for commit in graph.parsed.values()))
+        if not all(any(get(oid) for get in known) for oid in parents):
+            return False
+    return True
+
+
+def _finish(objects: PackSet, found: Mapping[PackFile, CommitGraph]) -> None:
+    """Assigns the generations of scanned graphs, stores the large ones, and keeps them all."""
+    _assign_generations([graph.parsed for graph in found.values()], _known(objects))
+
+    width = objects.object_format.hash_bytes
+    large = [
+        pack
+        for pack, graph in found.items()
+        if pack.object_count >= GRAPH_OBJECTS_MIN or _is_heavy(pack, graph)
+    ]
+    stored = {}
+    if large and are_sources_sound(objects, large):
+        for pack in large:
+            write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack].parsed))
+            stored[pack] = _read(pack)
+    for pack, graph in found.items():
+        _keep(pack, stored.get(pack) or graph)
+
+
+def _keep(pack: PackFile, graph: CommitGraph) -> None:
+    """Keeps a pack's graph, and counts the memory that `_scan` has not counted."""
+    scanned = _scanned.get(pack.shared)
+    if not graph.parsed:
+        pack.note_kept(_MAPPED_BYTES if graph.count else 0)
+    elif scanned is None:
+        pack.note_kept(graph.parsed_bytes)
+    elif scanned is not graph.parsed:
+        pack.note_kept(_COPIED_BYTES * graph.count)
+    _graphs[pack] = graph
 
 
 def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
@@ -267,8 +340,13 @@ def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
     return all(pack.is_sound() for pack in sources)
 
 
-def scan_commits(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
-    """All commits of a pack, generations still 0."""
+def scan_commits(
+    objects: PackSet, pack: PackFile, bytes_max: int = sys.maxsize
+) -> dict[bytes, Commit]:
+    """Parses all commits of a pack, and leaves their generations 0.
+
+    Under a read budget, it raises TooMuchWork if they take more than `bytes_max` of memory.
+    """
     width = pack.object_format.hash_bytes
     commits: dict[bytes, Commit] = {}
     for offset, kind in zip(pack.iter_offsets(), entry_types(objects, pack), strict=True):
@@ -278,8 +356,12 @@ def scan_commits(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
                 commit = parse_commit(objects.get_at(pack, offset)[1], oid, width)
             except ObjectTooLarge:
                 commit = _read_large(objects, oid)
-            if len(commit.parents) > _WALKED_PARENTS_MAX:
+            parents = len(commit.parents)
+            bytes_max -= _COMMIT_BYTES + ID_BYTES * parents
+            if parents > _WALKED_PARENTS_MAX or bytes_max < 0:
                 leave_to_worker()
+            if parents >= _PARENTS_PER_STEP:
+                spend(parents // _PARENTS_PER_STEP)
             commits[oid] = commit
     return commits
 
@@ -296,7 +378,7 @@ def read_commit(objects: PackSet, oid: bytes) -> Commit:
 
     commit = parse_commit(content, oid, len(oid))
     if len(commit.parents) > _WALKED_PARENTS_MAX:
-        spend(len(commit.parents) // 10)
+        spend(len(commit.parents) // _PARENTS_PER_STEP)
     return commit
 
 
@@ -331,11 +413,13 @@ def _assign_generations(
         unknown.update(commits)
 
     def generation_of(oid: bytes) -> int:
+        generation = 0  # beyond the border of a shallow history
         for get in known:
-            commit = get(oid)
-            if commit is not None:
-                return commit.generation
-        return 0  # beyond the border of a shallow history
+            if (commit := get(oid)) is not None:
+                generation = commit.generation
+                break
+        generations[oid] = generation  # many commits may have this parent
+        return generation
 
     for start in unknown:
         pending = [start]
@@ -350,7 +434,7 @@ def _assign_generations(
                 pending += first
                 continue
             highest = max(
-                (generations[p] if p in unknown else generation_of(p) for p in commit.parents),
+                (generations[p] if p in generations else generation_of(p) for p in commit.parents),
                 default=-1,
             )
             generations[oid] = min(max(commit.date, highest + 1), _GENERATION_MAX)

@@ -23,6 +23,7 @@ from quorepo.storage.workers.excerpts import start_of
 
 # About 400 bytes each.
 COMMITS_CACHED_MAX = 250_000
+_PARENTS_PER_COMMIT = 5  # so many take as much memory as a commit
 
 
 class CommitCache(dict[bytes, Commit]):
@@ -30,6 +31,7 @@ class CommitCache(dict[bytes, Commit]):
 
     `kinds` caches the types of the objects that walks start from, and `tags` the targets of tags.
     `trees` caches the offsets at which each tree's entries end, which speeds up `TreeChanges`.
+    The parents of octopus merges take as much memory as `extra` more commits.
     """
 
     def __init__(self) -> None:
@@ -37,12 +39,19 @@ class CommitCache(dict[bytes, Commit]):
         self.kinds: dict[bytes, int] = {}
         self.tags: dict[bytes, bytes] = {}
         self.trees = TreeEnds()
+        self.extra = 0
 
     def clear(self) -> None:
         """Forgets the cached commits, object types and tag targets."""
         super().clear()
         self.kinds.clear()
         self.tags.clear()
+        self.extra = 0
+
+    def estimated_bytes(self) -> int:
+        """Returns about how much memory the cache holds."""
+        ids = len(self.kinds) + 2 * len(self.tags)
+        return 400 * (len(self) + self.extra) + 100 * ids + 4 * self.trees.kept
 
 
 @dataclass
@@ -82,9 +91,10 @@ class CommitReader:
         commit = self._cache.get(oid)
         if commit is None:
             commit = self._find(oid)
-            if len(self._cache) >= COMMITS_CACHED_MAX:
+            if len(self._cache) + self._cache.extra >= COMMITS_CACHED_MAX:
                 self._cache.clear()
             self._cache[oid] = commit
+            self._cache.extra += len(commit.parents) // _PARENTS_PER_COMMIT
         return commit
 
     def parents(self, oid: bytes, grafts: Container[bytes]) -> tuple[bytes, ...]:

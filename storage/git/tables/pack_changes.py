@@ -47,6 +47,9 @@ _BYTE_ORDER = 0x01020304
 _NUMBER_BYTES = 4
 _ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
 SEARCHED_HASHES_MAX = 8  # searches for more path hashes take longer than one pass over the table
+# In memory: a table's views, a merge's parents, and for each commit the anchors and the links of
+# `storage/history/first_parents.py`.
+_TABLE_BYTES, _EXTRA_BYTES, _COMMIT_BYTES = 3000, 200, _ANCHORS_MAX + 16
 
 
 @dataclass
@@ -111,6 +114,7 @@ class PackChanges:
         for rank, parent in zip(pairs[::2], pairs[1::2], strict=True):
             self._extras.setdefault(rank, []).append(parent)
         self.commit_count: int = commits
+        self.kept_bytes: int = _TABLE_BYTES + _EXTRA_BYTES * extras + _COMMIT_BYTES * commits
         self._anchors: dict[int, bytes] = {}  # never changed in place, because threads share it
         # Whether all that its commits have is in it: their parents, trees and files.
         inside = commits - self._parents.tolist().count(NOTHING) + extras
@@ -315,6 +319,7 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
         if contents is None:
             return None
         changes = _changes[pack] = PackChanges(contents, graph)
+        pack.note_kept(changes.kept_bytes)
     return changes
 
 

@@ -15,6 +15,7 @@ from quorepo.storage.git.tables.commit_graph import parse_commit
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.git.tables.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.packs.pack_memory import ID_BYTES
 from quorepo.storage.packs.pack_roots import (
     PackRoots,
     decode_roots,
@@ -48,6 +49,7 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
     if roots is not stored and pack.is_sound():
         write_derived(pack, ROOTS_KIND, encode_roots(pack.digest, roots))
     _roots[pack] = roots
+    pack.note_kept(ID_BYTES * (len(roots.commits) + len(roots.tags)))
     return roots
 
 

@@ -1,0 +1,68 @@
+"""Counts the memory that open packs keep, so that caches can close packs to stay within a limit.
+
+Readers attach tables to an open pack long after it was opened: offsets, parsed commits and more.
+Whoever attaches one calls `note_kept` on its owner, and the table is freed with that owner. Mapped
+files do not count, because the kernel can take their pages back. All sizes are estimates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+KEPT_BYTES_MAX = 96 * 1024 * 1024
+ID_BYTES = 80  # of an object id in a tuple
+_CHECKS_PER_LIMIT = 16  # so a cache exceeds its limit by a sixteenth before it notices
+
+_noted_bytes = 0  # in this process; it never falls
+
+
+class Counted:
+    """The base of objects that keep memory for as long as packs are open."""
+
+    __slots__ = ("kept_bytes",)
+
+    def __init__(self) -> None:
+        self.kept_bytes = 0
+
+    def note_kept(self, size: int) -> None:
+        """Counts `size` more bytes, which live as long as this object."""
+        global _noted_bytes
+        self.kept_bytes += size
+        _noted_bytes += size
+
+
+class Tally:
+    """Adds up what a cache's entries keep. A part that several of them share counts once."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_left = bytes_max
+        self._counted: set[Counted] = set()
+
+    def add(self, parts: Iterable[Counted], *, always: bool = False) -> bool:
+        """Adds an entry's parts if they fit within the limit, and returns whether it did."""
+        new = set(parts) - self._counted
+        size = sum(part.kept_bytes for part in new)
+        if size > self._bytes_left and not always:
+            return False
+
+        self._bytes_left = max(0, self._bytes_left - size)
+        self._counted |= new
+        return True
+
+
+class MemoryLimit:
+    """Limits the memory of the packs that one cache holds open. The cache's lock protects it."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self._checked_at = _noted_bytes
+
+    def due_tally(self) -> Tally | None:
+        """Returns a new tally if packs have grown enough since the last one; otherwise None.
+
+        The cache then adds its entries, the newest first, and drops those that do not fit.
+        """
+        if (_noted_bytes - self._checked_at) * _CHECKS_PER_LIMIT <= self.bytes_max:
+            return None
+        self._checked_at = _noted_bytes
+        return Tally(self.bytes_max)
