@@ -57,10 +57,21 @@ class FirstParents:
         self.table = table
         self._history = history
         self._links = _links.get(table) or _links.setdefault(table, _Links(table))
+        # The last conversions, because a walk mostly asks next about the object that it was given.
+        self._last_rank: tuple[bytes, int | None] = b"", None
+        self._last_number: tuple[bytes, int | None] = b"", None
+
+    def rank(self, oid: bytes) -> int | None:
+        """Returns the rank of a commit; None if the pack lacks it."""
+        if self._last_rank[0] != oid:
+            self._last_rank = oid, self.table.rank(oid)
+        return self._last_rank[1]
 
     def oid(self, rank: int) -> bytes:
         """Returns the commit of a rank."""
-        return self.table.graph.oid_at(self._links.positions[rank])
+        oid = self.table.graph.oid_at(self._links.positions[rank])
+        self._last_rank = oid, rank
+        return oid
 
     def date(self, rank: int) -> int:
         """Returns the committer date of a rank."""
@@ -71,14 +82,16 @@ class FirstParents:
 
     def number(self, oid: bytes) -> int | None:
         """Returns the number of an object's entry; None if the pack lacks the object."""
-        offset = self.pack.find(oid)
-        return None if offset is None else self.table.number_at(offset)
+        if self._last_number[0] != oid:
+            offset = self.pack.find(oid)
+            self._last_number = oid, None if offset is None else self.table.number_at(offset)
+        return self._last_number[1]
 
-    def first_with(self, oid: bytes) -> int:
-        """Returns a rank below which no commit of a closed pack has this tree or blob."""
-        number = self.number(oid)
-        rank = NOTHING if number is None else self.table.first(number)
-        return 0 if rank == NOTHING else rank
+    def oid_numbered(self, number: int) -> bytes:
+        """Returns the id of the object whose entry has this number."""
+        oid = self.pack.oid_numbered(number)
+        self._last_number = oid, number
+        return oid
 
     def skip(
         self,
@@ -142,6 +155,6 @@ def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParent
 def line_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
     """Returns the first of `lines` whose pack has the commit, and its rank there."""
     for line in lines:
-        if (rank := line.table.rank(commit)) is not None:
+        if (rank := line.rank(commit)) is not None:
             return line, rank
     return None

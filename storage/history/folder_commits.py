@@ -171,7 +171,8 @@ class _Walk:
         if self._tip_tree is None:
             self._tip_tree = self._tree(self._tip)
         entry = self._history.child(self._tip_tree, name) if self._tip_tree else None
-        return entry is not None and not is_gitlink(entry[0]) and line.first_with(entry[1]) == rank
+        number = line.number(entry[1]) if entry and not is_gitlink(entry[0]) else None
+        return number is not None and line.table.first(number) == rank
 
     def _compare(self, commit: bytes, names: set[bytes]) -> None:
         """Moves each name to the first parent that has the same entry. The others are found."""

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
 from quorepo.storage.git.tables.walk import commits_between
+from quorepo.storage.history.diverging import count_between
 from quorepo.storage.history.first_parents import FirstParents, line_with, lines_of
 from quorepo.storage.history.history_source import History, is_folder, is_gitlink
 from quorepo.storage.history.letter_case import find_in_any_case
@@ -78,9 +79,11 @@ def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[byte
 def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     """How many commits `commits_of` gives; counting stops at `at_most`, if that is not 0."""
     history.need_graph()
-    is_unfiltered = not at_most and query == LogQuery(query.tips)
-    if is_unfiltered and (closed := closed_pack_with(history, ())):
-        return count_reached(history, closed[1], query.tips)
+    if not at_most and query == LogQuery(query.tips, query.exclusions):
+        if query.exclusions:
+            return count_between(history, query.tips, query.exclusions)
+        if closed := closed_pack_with(history, ()):
+            return count_reached(history, closed[1], query.tips)
 
     found = commits_of(history, query)
     return sum(1 for _ in (itertools.islice(found, at_most) if at_most else found))
@@ -195,7 +198,10 @@ class _Walk:
             return ()
 
         paths = self._followed.get(oid, self._paths)
-        end = line.skip(rank, self._hashes_of(paths), date_min=date_min, passed=passed)
+        hashes = self._hashes_of(paths)
+        end = rank
+        if not line.table.may_change(rank, hashes):
+            end = line.skip(rank, hashes, date_min=date_min, passed=passed)
         if end == rank:
             passed[rank] = 1
             return None

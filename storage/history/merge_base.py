@@ -8,12 +8,11 @@ afterwards, the results are the same.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterable, Sequence
 
+from quorepo.storage.history.diverging import best_common
 from quorepo.storage.history.history_source import History
-
-_ONE, _REST, _STALE = 1, 2, 4
+from quorepo.storage.history.ranked_walks import closed_pack_with, reaching
 
 
 def is_ancestor(history: History, ancestor: bytes, descendant: bytes) -> bool:
@@ -28,39 +27,9 @@ def merge_bases(history: History, one: bytes, rest: Sequence[bytes]) -> list[byt
     """The best common ancestors of `one` and any of `rest` (as if those were merged), the newest
     first: as `git merge-base --all ONE REST...`.
     """
-    history.need_graph()
     commit = history.commit
-    flags: dict[bytes, int] = {}
-    queue: list[tuple[int, bytes]] = []
-    fresh = 0  # commits in the queue that are not stale
-
-    def mark(oid: bytes, flag: int) -> None:
-        nonlocal fresh
-        before = flags.get(oid, 0)
-        after = before | flag
-        flags[oid] = after
-        if not before:
-            heapq.heappush(queue, (-commit(oid).generation, oid))
-            fresh += not after & _STALE
-        elif after & _STALE and not before & _STALE:
-            fresh -= 1
-
-    for oid, flag in ((one, _ONE), *((other, _REST) for other in rest)):
-        mark(oid, flag)
-    found: list[bytes] = []
-    while fresh:
-        _, oid = heapq.heappop(queue)
-        history.spend()
-        flag = flags[oid]
-        if not flag & _STALE:
-            fresh -= 1
-            if flag == _ONE | _REST:
-                found.append(oid)
-        if flag & _ONE and flag & _REST:
-            flag |= _STALE  # what it reaches is common, too, and no better
-        for parent in commit(oid).parents:
-            mark(parent, flag)
-    return sorted(found, key=lambda oid: -commit(oid).date)
+    found = best_common(history, [one], rest)
+    return sorted(found, key=lambda oid: (-commit(oid).date, -commit(oid).generation, oid))
 
 
 def containing(history: History, target: bytes, tips: Iterable[bytes]) -> set[bytes]:
@@ -68,18 +37,26 @@ def containing(history: History, target: bytes, tips: Iterable[bytes]) -> set[by
     history.need_graph()
     commit = history.commit
     oldest = commit(target).generation
-    reached: dict[bytes, int] = {}
+    closed = closed_pack_with(history, [target])
+    ranks: dict[bytes, int] = {}  # of the commits in the closed pack at which the walk ends
+    reached: dict[bytes, int] = {}  # the generations of the others
     pending = list(dict.fromkeys(tips))
     wanted = set(pending)
     while pending:
         oid = pending.pop()
-        if oid in reached:
+        if oid in reached or oid in ranks:
             continue
         history.spend()
+        if closed and (rank := closed[1].rank(oid)) is not None:
+            ranks[oid] = rank
+            continue
         reached[oid] = commit(oid).generation
         if reached[oid] > oldest:
             pending += commit(oid).parents
+
     have = {target}
+    if closed:
+        have |= reaching(history, closed[1], target, ranks)
     for oid in sorted(reached, key=reached.__getitem__):
         if reached[oid] > oldest and not have.isdisjoint(commit(oid).parents):
             have.add(oid)

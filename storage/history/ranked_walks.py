@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
 from quorepo.storage.history.first_parents import FirstParents
@@ -54,6 +54,18 @@ def count_reached(history: History, table: PackChanges, tips: Iterable[bytes]) -
 
     history.spend(max(ranks, default=0) / _MARKS_PER_STEP)
     return len(newer) + table.ancestors(ranks).count(1)
+
+
+def reaching(
+    history: History, table: PackChanges, target: bytes, ranks: Mapping[bytes, int]
+) -> set[bytes]:
+    """Returns the commits in `ranks` that reach `target`, which the closed `table` must have."""
+    low = table.rank(target)
+    assert low is not None
+    high = max([low, *ranks.values()])
+    history.spend((high - low) / _MARKS_PER_STEP)
+    marks = table.descendants(low, high)
+    return {oid for oid, rank in ranks.items() if marks[rank]}
 
 
 def ranks_by_date(

@@ -43,11 +43,16 @@ class Versions:
         earlier = line.table.before(rank, number)
         if earlier == NOTHING:
             return None
-        return line.oid(line.table.parents(rank)[0]), line.pack.oid_numbered(earlier)
+        return line.oid(line.table.parents(rank)[0]), line.oid_numbered(earlier)
 
     def _since_by_table(self, line: FirstParents, rank: int, path: bytes, blob: bytes) -> bytes:
+        number = line.number(blob)
+        assert number is not None  # the pack is closed
+        lowest = line.table.first(number)
+        if line.table.is_brought_once(number, rank):
+            return line.oid(lowest)  # every way leads to it
+
         hashes = frozenset([path_hash(path)])
-        lowest = line.first_with(blob)
         while rank != lowest:
             self._history.spend(1 / _STEPS_OF_ONE)
             rank = line.skip(rank, hashes)

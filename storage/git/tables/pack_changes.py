@@ -10,7 +10,8 @@ all is answered from the trees.
 
 The *number* of an entry is its place in the order of the file. The *rank* of a commit is its place
 in the order of generation, so parents come first. A commit is *complete* when all that it changed
-is in the pack; nothing is known here of one that is not. Must not know requests.
+is in the pack; nothing is known here of one that is not. A tree that a commit puts at several paths
+is compared at only one of them. A complete commit is *exhaustive* if it is known to have none.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import chain, compress, count, groupby
+from itertools import chain, compress, count, groupby, islice
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import CHANGES_KIND
@@ -38,6 +39,7 @@ from quorepo.storage.packs.read_budget import give_up
 CHANGES_OBJECTS_MIN = 2000
 SMALL_CHANGES_OBJECTS_MIN = 64
 NOTHING = 0xFFFFFFFF
+INCOMPLETE, COMPLETE, EXHAUSTIVE = 0, 1, 2  # tables of 0.14.0 and earlier have no EXHAUSTIVE
 ANY_PATH = 0  # in the place of the hashes of too many paths
 
 _MAGIC = b"QUOCHG\0\4"
@@ -67,7 +69,7 @@ class ChangeTables:
     path_starts: array[int] = field(default_factory=lambda: array("I"))  # by rank, and one more
     paths: array[int] = field(default_factory=lambda: array("I"))  # each `path_hash`, or ANY_PATH
     offsets: array[int] = field(default_factory=lambda: array("Q"))  # by number, and the end
-    complete: bytearray = field(default_factory=bytearray)  # 0 or 1 by rank
+    complete: bytearray = field(default_factory=bytearray)  # by rank: INCOMPLETE, COMPLETE, ...
     types: bytearray = field(default_factory=bytearray)  # by number
 
 
@@ -108,6 +110,7 @@ class PackChanges:
         self._paths = self._table(paths)
         self.offsets = self._table(2 * (entries + 1)).cast("B").cast("Q")  # the last is the end
         view = memoryview(contents)
+        self._completeness = self._position
         self._complete = view[self._position : self._position + commits]
         self.types = view[self._position + commits : self._position + commits + entries]
         self._extras: dict[int, list[int]] = {}
@@ -173,6 +176,18 @@ class PackChanges:
                 if rank in extras:
                     pending += extras[rank]
                 rank = parents[rank]
+        return marks
+
+    def descendants(self, rank: int, high: int) -> bytearray:
+        """Returns a byte for each rank: 1 for a commit and, up to `high`, those that reach it."""
+        marks = bytearray(self.commit_count)
+        marks[rank] = 1
+        merges = self._extras
+        for child, parent in enumerate(self._parents[rank + 1 : high + 1], rank + 1):
+            if parent != NOTHING and marks[parent]:
+                marks[child] = 1
+            elif child in merges:
+                marks[child] = any(map(marks.__getitem__, merges[child]))
         return marks
 
     def not_brought_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
@@ -243,6 +258,13 @@ class PackChanges:
             # In the order of ranks: a walk back through a history passes every item once.
             for item in self._places(number, self._items, starts[first + 1], starts[rank + 1]):
                 yield bisect_right(starts, item) - 1
+
+    def is_brought_once(self, number: int, rank: int) -> bool:
+        """Whether, up to `rank` of a closed pack, only the commit `first` introduced an entry."""
+        start = self._completeness + self._first[number] + 1
+        if self._contents.find(bytes([COMPLETE]), start, self._completeness + rank + 1) >= 0:
+            return False  # that commit may have introduced it in a tree that was not compared
+        return len(list(islice(self.brought_by(number, rank), 2))) == 1
 
     def line_above(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
         """Follows only parents while they are above the rank `floor`, and stops at a merge.

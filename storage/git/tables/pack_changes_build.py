@@ -22,6 +22,9 @@ from quorepo.storage.git.tables.derived import write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.git.tables.pack_changes import (
     ANY_PATH,
+    COMPLETE,
+    EXHAUSTIVE,
+    INCOMPLETE,
     NOTHING,
     ChangeTables,
     encode_changes,
@@ -138,13 +141,14 @@ class _Builder:
         bases = [self._reader.get(parent).tree for parent in commit.parents]
         tables.path_starts.append(len(tables.paths))
         tables.paths.extend(self._paths(commit.tree, bases[0]) if bases else [ANY_PATH])
-        changed = self._changed(commit.tree, bases)
+        changed, is_exhaustive = self._changed(commit.tree, bases)
         self._trees.known.clear()
         numbers = list(map(self._number, changed))
-        is_complete = NOTHING not in numbers
-        tables.complete.append(is_complete)
-        if not is_complete:
+        if NOTHING in numbers:
+            tables.complete.append(INCOMPLETE)
             return
+
+        tables.complete.append(EXHAUSTIVE if is_exhaustive else COMPLETE)
         tables.entries.append(self._number(oid))
         tables.earlier.append(NOTHING)
         for number, before in zip(numbers, changed.values(), strict=True):
@@ -154,15 +158,23 @@ class _Builder:
             if tables.first[number] == NOTHING:
                 tables.first[number] = rank
 
-    def _changed(self, root: bytes, bases: Sequence[bytes]) -> dict[bytes, bytes | None]:
+    def _changed(
+        self, root: bytes, bases: Sequence[bytes]
+    ) -> tuple[dict[bytes, bytes | None], bool]:
         """Maps each object below `root` that no base has at that path to the object it replaces.
         The value is None if it replaces nothing, or if it is a file that is new at several paths.
+
+        Also returns whether each new tree is at only one path.
         """
         found: dict[bytes, bytes | None] = {}
         pending = [(root, bases)]
+        is_exhaustive = True
         while pending:
             tree, bases = pending.pop()
-            if tree in found or tree in bases:
+            if tree in bases:
+                continue
+            if tree in found:
+                is_exhaustive = False
                 continue
             found[tree] = bases[0] if bases else None
             changed, replaced = self._trees.compared(tree, bases)
@@ -176,7 +188,7 @@ class _Builder:
                     pending.append((oid, same_path))
                 else:
                     found[oid] = same_path[0] if same_path and oid not in found else None
-        return found
+        return found, is_exhaustive
 
     def _paths(self, root: bytes, base: bytes) -> list[int]:
         """The hashes of the files and folders that differ between two trees."""

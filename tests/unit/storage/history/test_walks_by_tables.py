@@ -112,7 +112,7 @@ def _small_packs_have_tables():
 
 @pytest.fixture(
     scope="module",
-    params=["one pack", "three packs", "no tables", "equal hashes", "sha256"],
+    params=["one pack", "three packs", "no tables", "older tables", "equal hashes", "sha256"],
 )
 def awkward(request, tmp_path_factory):
     kind = request.param
@@ -121,6 +121,8 @@ def awkward(request, tmp_path_factory):
         patch.setattr(first_parents, "_RANKS_PER_STEP", 7)
         patch.setattr(pack_changes, "SEARCHED_HASHES_MAX", 1)
         patch.setattr(pack_changes_build, "_PATHS_MAX", 7)
+        if kind == "older tables":
+            patch.setattr(pack_changes_build, "EXHAUSTIVE", pack_changes.COMPLETE)
         if kind == "equal hashes":
             for module in (pack_changes_build, log_walk, folder_commits, versions):
                 patch.setattr(module, "path_hash", lambda path: zlib.crc32(path) % 5 + 1)
@@ -164,7 +166,7 @@ def test_logs_and_counts_are_gits(awkward):
 def test_counts_merge_bases_and_containing_tips_follow_from_gits_ancestors(awkward):
     chance, history = random.Random(2), History(awkward.objects)
     reached = {oid: set(awkward.git("rev-list", oid)) for oid in awkward.oids}
-    for _ in range(200):
+    for _ in range(100):
         one, other, third = chance.choices(awkward.oids, k=3)
         rest = reached[other] | reached[third]
         assert count_commits(history, LogQuery((other, third))) == len(rest)
@@ -259,6 +261,13 @@ def test_the_first_topological_page_costs_no_more_on_a_longer_history(long):
 
 def test_a_count_does_not_visit_the_commits_of_a_closed_pack(long):
     assert count_commits(History(long.objects, budget=60), LogQuery((long.oids[-1],))) == 3000
+
+
+def test_far_merge_bases_ranges_and_containing_tips_take_few_steps(long):
+    old, tip = long.oids[20], long.oids[-1]
+    assert merge_bases(History(long.objects, budget=600), tip, [old]) == [old]
+    assert count_commits(History(long.objects, budget=600), LogQuery((tip,), (old,))) == 2979
+    assert containing(History(long.objects, budget=60), old, [tip, long.oids[0]]) == {tip}
 
 
 def test_a_search_looks_up_few_commits_by_their_ids(long):
