@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.pack_changes import (
+    ANY_PATH,
     NOTHING,
     SEARCHED_HASHES_MAX,
     PackChanges,
@@ -25,12 +26,16 @@ from quorepo.storage.packs.read_budget import give_up
 
 _UNKNOWN = NOTHING - 1
 _RANKS_PER_STEP = 512  # of a budget
+_ON_TRUNK, _STOP = 1, 2
 
 
 class _Links:
     """The dates and first parents of a table's commits by rank, as far as walks have needed them.
 
-    It takes 16 bytes for each commit. Threads share it: they all write the same values.
+    The *trunk* is the line of first parents from a closed pack's newest commit. Most other lines
+    soon join it. It is flagged by rank, so a search of bytes can follow it.
+
+    It takes 17 bytes for each commit. Threads share it: they all write the same values.
     """
 
     def __init__(self, table: PackChanges) -> None:
@@ -42,8 +47,21 @@ class _Links:
         # The table lacks the parents that are in other packs, so its first one may be the second.
         unknown = array("I", [_UNKNOWN]) * table.commit_count
         self.parents = table.first_parents() if table.is_closed else unknown
-        for rank in table.without_hashes():
-            self.parents[rank] = NOTHING  # never skip it
+        self.trunk = bytearray(table.commit_count)
+        rank = table.commit_count - 1 if table.is_closed and table.commit_count else NOTHING
+        while rank != NOTHING:
+            self.trunk[rank] = _ON_TRUNK
+            rank = self.parents[rank]
+
+        for rank in table.ranks_with(ANY_PATH):  # never skip these, which include the roots
+            self.parents[rank] = NOTHING
+            if self.trunk[rank]:
+                self.trunk[rank] = _STOP
+
+    def down_trunk(self, rank: int, goal: int) -> int:
+        """Follows the trunk from `rank` to the first stop, or the first rank not above `goal`."""
+        reached = self.trunk.rfind(_ON_TRUNK, 0, goal + 1)
+        return max(reached, self.trunk.rfind(_STOP, reached + 1, rank + 1))
 
 
 _links: WeakKeyDictionary[PackChanges, _Links] = WeakKeyDictionary()
@@ -105,14 +123,19 @@ class FirstParents:
         """Passes commits from `rank` on, and returns the first one that may change the paths with
         these hashes, is not above the rank `floor`, is older than `date_min`, or leaves the pack.
 
-        It flags the ranks that it passes in `passed`, and also stops at one that has its flag.
+        It also stops at a rank that is flagged in `passed`. It flags those that it passes, but may
+        omit that without a `date_min`: the caller then has no other commit that could lead there.
         """
-        parents = self._links.parents
+        parents, trunk = self._links.parents, self._links.trunk
         searches = min(len(hashes), 2 * SEARCHED_HASHES_MAX)
         while rank > floor:
             low = max(floor + 1, rank - _RANKS_PER_STEP)
             changing = self.table.last_with(hashes, low, rank)
             self._history.spend(searches * (rank - changing) / _RANKS_PER_STEP)
+
+            meets_passed = passed is not None and passed.find(1, changing + 1, rank + 1) >= 0
+            if trunk[rank] and not (date_min or meets_passed):
+                rank = self._links.down_trunk(rank, changing)
             while rank > changing:
                 parent = parents[rank]
                 if parent == _UNKNOWN:

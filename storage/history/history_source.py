@@ -7,7 +7,8 @@ all revisions of one repository; that an object exists is checked where a query 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Hashable, Mapping
+import itertools
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct
@@ -114,6 +115,7 @@ class History:
         self._left: float | None = budget
         self._expected: Collection[bytes] = ()
         self._searches: dict[bytes, int] = {}
+        self._line_counts: dict[bytes, int] = {}
         self._wide: dict[bytes, dict[bytes, tuple[bytes, bytes] | None]] = {}
         self._findall = named_entry_pattern(self.hash_bytes).findall
 
@@ -149,6 +151,13 @@ class History:
     def require(self, steps: float) -> None:
         """Raises TooMuchWork unless the query's budget has so many steps left. Spends none."""
         if self._left is not None and self._left < steps:
+            raise TooMuchWork
+
+    def check_budget(self, steps: Iterable[float]) -> None:
+        """Raises TooMuchWork if the query's budget does not cover the sum of `steps`. It spends
+        nothing: it keeps a query from starting work that would be thrown away."""
+        left = self._left
+        if left is not None and any(total > left for total in itertools.accumulate(steps)):
             raise TooMuchWork
 
     def hold(self, size: int) -> None:
@@ -321,7 +330,9 @@ class History:
             raise self.wrong_kind(oid, kind, BLOB)
 
         if self._is_bounded and self._left is not None:  # queries work on lines
-            if (lines := content.count(b"\n")) > _LINES_MAX:
+            if (lines := self._line_counts.get(oid)) is None:  # blame reads each version twice
+                lines = self._line_counts[oid] = content.count(b"\n")
+            if lines > _LINES_MAX:
                 raise TooMuchWork
             self.hold(_LINE_BYTES * lines)
         return content

@@ -34,6 +34,7 @@ _ENCODING = re.compile(
     rb"\nencoding ((?:iso|latin|windows|cp|koi|euc|shift|sjis|gb|big5)[\w-]{0,16})$",
     re.IGNORECASE | re.MULTILINE,
 )
+_STEPS_PER_CHANGE = 2  # of a budget: a walk skips to a change of its path, and visits it
 _AUTHOR = re.compile(rb"\nauthor (.*>)?")
 
 _Entries = list[tuple[bytes, bytes] | None]  # (mode, id) at each path
@@ -84,6 +85,11 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
             return count_between(history, query.tips, query.exclusions)
         if closed := closed_pack_with(history, ()):
             return count_reached(history, closed[1], query.tips)
+
+    is_of_one_path = not at_most and query == LogQuery(query.tips, paths=query.paths[:1])
+    if is_of_one_path and query.paths and (closed := closed_pack_with(history, ())):
+        changes = closed[1].ranks_with(path_hash(query.paths[0]))
+        history.check_budget(_STEPS_PER_CHANGE for _ in changes)
 
     found = commits_of(history, query)
     return sum(1 for _ in (itertools.islice(found, at_most) if at_most else found))

@@ -241,9 +241,9 @@ class PackChanges:
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
 
-    def without_hashes(self) -> Iterator[int]:
-        """Yields the ranks of the commits that may differ from their first parent at any path."""
-        for place in self._places(ANY_PATH, self._hashes, 0, len(self._paths)):
+    def ranks_with(self, value: int) -> Iterator[int]:
+        """Yields the ranks of the commits that have this path hash, which may be ANY_PATH."""
+        for place in self._places(value, self._hashes, 0, len(self._paths)):
             yield bisect_right(self._path_starts, place) - 1
 
     def first(self, number: int) -> int:

@@ -26,6 +26,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 FILES = ["top", "a/f", "a/g", "b/f", "b/g", "c/d/f", "c/d/g", "c/h"]
 START = 1_700_000_000
@@ -112,7 +113,7 @@ def _small_packs_have_tables():
 
 @pytest.fixture(
     scope="module",
-    params=["one pack", "three packs", "no tables", "older tables", "equal hashes", "sha256"],
+    params=["one pack", "three packs", "no tables", "equal hashes", "sha256, older tables"],
 )
 def awkward(request, tmp_path_factory):
     kind = request.param
@@ -121,7 +122,7 @@ def awkward(request, tmp_path_factory):
         patch.setattr(first_parents, "_RANKS_PER_STEP", 7)
         patch.setattr(pack_changes, "SEARCHED_HASHES_MAX", 1)
         patch.setattr(pack_changes_build, "_PATHS_MAX", 7)
-        if kind == "older tables":
+        if "older tables" in kind:
             patch.setattr(pack_changes_build, "EXHAUSTIVE", pack_changes.COMPLETE)
         if kind == "equal hashes":
             for module in (pack_changes_build, log_walk, folder_commits, versions):
@@ -131,7 +132,7 @@ def awkward(request, tmp_path_factory):
             tmp_path_factory.mktemp("awkward") / "r",
             awkward_history(random.Random(kind), 150),
             (100, 125) if kind in ("three packs", "no tables") else (),
-            "sha256" if kind == "sha256" else "sha1",
+            "sha256" if "sha256" in kind else "sha1",
             tables=kind != "no tables",
         )
 
@@ -268,6 +269,13 @@ def test_far_merge_bases_ranges_and_containing_tips_take_few_steps(long):
     assert merge_bases(History(long.objects, budget=600), tip, [old]) == [old]
     assert count_commits(History(long.objects, budget=600), LogQuery((tip,), (old,))) == 2979
     assert containing(History(long.objects, budget=60), old, [tip, long.oids[0]]) == {tip}
+
+
+def test_a_count_of_a_busy_file_that_exceeds_its_budget_gives_up_before_it_walks(long):
+    history = History(long.objects, budget=400)
+    with mock.patch.object(history, "commit") as looked_up, pytest.raises(TooMuchWork):
+        count_commits(history, LogQuery((long.oids[-1],), paths=(b"d/busy",)))
+    assert not looked_up.called
 
 
 def test_a_search_looks_up_few_commits_by_their_ids(long):
