@@ -19,7 +19,7 @@ from quorepo.storage.history.first_parents import FirstParents, line_with, lines
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder, is_gitlink
 
-_NAMES_PER_STEP = 50  # of a budget
+_NAMES_PER_STEP = 200  # of a budget
 
 
 class Traced(Struct):
@@ -107,6 +107,9 @@ class _Walk:
         prefix = folder + b"/" if folder else b""
         history.hold(len(names) * len(prefix))
         self._hashes = {name: path_hash(prefix + name) for name in names}
+        self._by_hash: dict[int, list[bytes]] = {}
+        for name, value in self._hashes.items():
+            self._by_hash.setdefault(value, []).append(name)
         self.move(set(names), tip)
 
     def move(self, names: set[bytes], commit: bytes) -> None:
@@ -135,12 +138,11 @@ class _Walk:
     def _skip(self, line: FirstParents, rank: int, names: set[bytes]) -> bytes:
         """Follows first parents as long as the table decides, and returns the commit at which it
         cannot. Removes the names that it has found from `names`."""
-        by_hash: dict[int, list[bytes]] = {}
-        for name in names:
-            by_hash.setdefault(self._hashes[name], []).append(name)
         self._history.spend(len(names) / _NAMES_PER_STEP)
+        hashes = set(map(self._hashes.__getitem__, names))
 
-        table, hashes = line.table, by_hash.keys()
+        # The walk must not pass the tip of the earlier search, whose results it can reuse.
+        table = line.table
         floor = table.rank(self._earlier.tip) if self._earlier else None
         if floor is None or floor > rank:
             floor = -1
@@ -154,10 +156,12 @@ class _Walk:
                 return commit
 
             for value in changing:
-                if not all(self._is_first(line, rank, name) for name in by_hash[value]):
+                matching = names.intersection(self._by_hash[value])
+                if not all(self._is_first(line, rank, name) for name in matching):
                     return commit
-                self.found += [(name, commit) for name in by_hash[value]]
-                names.difference_update(by_hash.pop(value))
+                self.found += [(name, commit) for name in matching]
+                names -= matching
+                hashes.remove(value)
             if not names:
                 return commit
 

@@ -1,7 +1,7 @@
 """Answers ancestry queries: is-ancestor, merge bases, and which tips contain a commit.
 
-Owns walks in order of generation, highest first, so no commit is looked at before all its
-descendants, and nothing has to be looked at twice; that for ancestry is kept (`ancestors.py`).
+The walks go by generation, highest first, so no commit is visited before its descendants, or twice.
+`ancestors.py` has the walk for ancestry, and `diverging.py` that for merge bases.
 Source of what a merge base is: git-merge-base(1); git's own walk goes by date and cleans up
 afterwards, the results are the same.
 """

@@ -21,7 +21,7 @@ from quorepo.storage.history import (
 )
 from quorepo.storage.history.blame import blame
 from quorepo.storage.history.diverging import count_diverging
-from quorepo.storage.history.folder_commits import FolderCommits, LastCommitsOfEntries
+from quorepo.storage.history.folder_commits import FolderCommits, LastCommitsOfEntries, Traced
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.merge_base import containing, merge_bases
@@ -276,6 +276,13 @@ def test_a_count_of_a_busy_file_that_exceeds_its_budget_gives_up_before_it_walks
     with mock.patch.object(history, "commit") as looked_up, pytest.raises(TooMuchWork):
         count_commits(history, LogQuery((long.oids[-1],), paths=(b"d/busy",)))
     assert not looked_up.called
+
+
+def test_a_folder_search_reuses_an_earlier_one_whose_tip_is_in_the_table(long):
+    marker = long.oids[0]  # no search would find this commit
+    earlier = Traced(long.oids[2500], [(b"7", marker)], [])
+    traced = FolderCommits(long.oids[-1], b"d", [b"7"], 1000, earlier).answer(History(long.objects))
+    assert traced.found == [(b"7", marker)]
 
 
 def test_a_search_looks_up_few_commits_by_their_ids(long):
