@@ -25,6 +25,7 @@ class Query[T](Job[T]):
     label: ClassVar[str]  # for metrics and errors
     # Where it is tried first. It moves on to the next place when it exceeds the budget there.
     starts_in: ClassVar[Literal["loop", "thread", "worker"]] = "thread"
+    thread_factor: ClassVar[int] = 1  # multiplies its budget in a thread
 
     def answer(self, history: History) -> T:
         """Computes the job's result. Raises TooMuchWork if it exceeds the budget of `history`."""

@@ -210,6 +210,7 @@ class Tree(Query[Page[Listed]]):
 
     label = "tree"
     starts_in = "loop"
+    thread_factor = 2  # a full page of a tree with many small folders takes about 2,000 steps
     tree: bytes
     folder: bytes
     after: bytes
@@ -267,6 +268,7 @@ class Blobs(Query[Page[SizedBlob]]):
     """The query for one page of the files below a tree, starting after the path `after`."""
 
     label = "blobs"
+    thread_factor = 2  # as for `Tree`, with a step for each file
     tree: bytes
     folder: bytes
     after: bytes

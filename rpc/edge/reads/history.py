@@ -251,7 +251,7 @@ class HistoryReads:
             if kind.starts_in == "worker":
                 return query, None
             try:
-                found = query.answer(self.history(view, _BUDGET))
+                found = query.answer(self.history(view, _BUDGET * kind.thread_factor))
             except TooMuchWork:
                 return query, None
             return query, finish(self.history(view), found)

@@ -9,6 +9,7 @@ from typing import Any
 from support.grpc_api import Api
 
 from quorepo.storage.git.protocol.ref_table import Block
+from quorepo.storage.history import queries
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, diff_pb2, ref_pb2, repository_pb2
 
 DIGEST_BYTES = 8  # of the question, before what a token holds
@@ -115,3 +116,34 @@ def test_refs_are_encoded_once_for_all_revisions_that_share_them(api, pushed, mo
     assert listed(page_size=10_000) == names
     assert sum(parsed) < 1000
     assert listed(page_size=1000, descending=True) == names[::-1]
+
+
+def test_full_pages_of_many_small_folders_need_no_worker(api, work, path):
+    work.commit("first", {f"{n // 30}/{n}/file": str(n) for n in range(800)})
+    work.git("push", "--quiet", api.under_test.url(path), "main")
+    jobs = [api.under_test.edge.metrics.queries.labels(it, "worker") for it in ("tree", "blobs")]
+    before = [count._value.get() for count in jobs]
+
+    fields = {"repository": path, "commit": b"main", "page_size": 1000}
+    tree = api.call(api.commits.ListTree, commit_pb2.ListTreeRequest(recursive=True, **fields))
+    blobs = api.call(api.blobs.ListBlobs, blob_pb2.ListBlobsRequest(**fields))
+    expected = work.git("ls-tree", "-r", "--name-only", "main").stdout.split()
+    assert [entry.path.decode() for entry in tree.entries] == expected
+    assert [blob.path.decode() for blob in blobs.blobs] == expected
+    assert [count._value.get() for count in jobs] == before
+
+
+def test_later_pages_of_changed_paths_compare_no_trees(api, work, path, monkeypatch):
+    work.commit("first", {f"{number}.txt": str(number) for number in range(5)})
+    work.git("push", "--quiet", api.under_test.url(path), "main")
+    request = diff_pb2.ListChangedPathsRequest(
+        repository=path, range=diff_pb2.DiffRange(head=b"main"), page_size=2
+    )
+    pages = [api.call(api.diffs.ListChangedPaths, request)]
+
+    monkeypatch.delattr(queries, "changed_paths")
+    while token := pages[-1].next_page_token:
+        request.page_token = token
+        pages.append(api.call(api.diffs.ListChangedPaths, request))
+    paths = [[change.new_path for change in page.changes] for page in pages]
+    assert paths == [[b"0.txt", b"1.txt"], [b"2.txt", b"3.txt"], [b"4.txt"]]
