@@ -13,6 +13,7 @@ import contextlib
 import functools
 import mmap
 import re
+from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -63,8 +64,10 @@ def _are_packs_whole(
         for pack in store.packs:
             unread = len(pack.index)
             for offset, kind, data in _objects_of(pack):
-                if pack.index.object_offset(_id_of(kind, data, object_format)) != offset:
+                oid = _id_of(kind, data, object_format)
+                if pack.index.object_offset(oid) != offset:
                     return False
+                needed.ids.discard(oid.hex().encode())  # saves memory; it may be named again
                 needed.add_from(kind, data)
                 unread -= 1
             if unread:  # deltas that lead to no whole object
@@ -126,7 +129,7 @@ def _objects_of(pack: Pack) -> Iterator[tuple[int, int, bytes]]:
         )
 
         whole: list[int] = []
-        deltas: dict[int, list[int]] = defaultdict(list)  # by the offset of their base
+        deltas: dict[int, array[int]] = defaultdict(lambda: array("Q"))  # by their base's offset
         for _oid, offset, _crc32 in pack.index.iterentries():
             if contents[offset] >> 4 & 7 not in DELTA_TYPES:
                 whole.append(offset)
