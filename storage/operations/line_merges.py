@@ -12,16 +12,23 @@ _Region = tuple[str, Span]  # who wins ("ours", "theirs", "conflict"); the lines
 
 
 def merge_lines(
-    versions: Sequence[bytes], labels: Sequence[bytes], marker_size: int, *, is_union: bool
+    versions: Sequence[bytes], labels: Sequence[bytes] | None, marker_size: int, *, is_union: bool
 ) -> tuple[bytes, bool]:
     """Merges the texts of the ancestor, ours and theirs. Returns the result and whether it is
     clean; if not, it has markers with the `labels` of ours and theirs. `is_union` keeps the lines
-    of both sides in place of a conflict.
+    of both sides in place of a conflict. Without `labels`, the first conflict ends the merge, and
+    the result is empty.
     """
     old, ours, theirs = (io.BytesIO(text).readlines() for text in versions)
+    regions = []
+    for region in _regions(old, ours, theirs):
+        if region[0] == "conflict" and labels is None and not is_union:
+            return b"", False
+        regions.append(region)
+
     parts: list[bytes] = []
     done, is_clean = 0, True
-    for winner, (a, a_end, b, b_end) in _joined(_regions(old, ours, theirs)):
+    for winner, (a, a_end, b, b_end) in _joined(regions):
         parts += ours[done:a]
         done = a_end
         if winner != "conflict":
@@ -32,6 +39,7 @@ def merge_lines(
         if is_union:
             parts += [*_ended(ours[a:a_end], end), *theirs[b:b_end]]
             continue
+        assert labels is not None
         is_clean = False
         parts += [b"<" * marker_size, b" ", labels[0], end, *_ended(ours[a:a_end], end)]
         parts += [b"=" * marker_size, end, *_ended(theirs[b:b_end], end)]
@@ -66,7 +74,7 @@ def _regions(old: Lines, ours: Lines, theirs: Lines) -> Iterator[_Region]:
             yield "ours", (a, a_end, b, b_end)
 
 
-def _joined(regions: Iterator[_Region]) -> list[_Region]:
+def _joined(regions: Sequence[_Region]) -> list[_Region]:
     found: list[_Region] = []
     for winner, span in regions:
         last_winner, last = found[-1] if found else ("", span)

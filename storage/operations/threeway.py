@@ -338,14 +338,17 @@ class _Merge:
             return None
         if oid is not None:
             return mode, oid
-        lines = self._merged_lines(path, _BASE_LABELS)
+        lines = self._merged_lines(path, _BASE_LABELS if self._is_base else None)
         if lines is None or not (lines[1] or self._is_base):
             return None
         return mode, self._objects.add(BLOB, lines[0])
 
-    def _merged_lines(self, path: bytes, labels: Sequence[bytes]) -> tuple[bytes, bool] | None:
+    def _merged_lines(
+        self, path: bytes, labels: Sequence[bytes] | None
+    ) -> tuple[bytes, bool] | None:
         """The text of a file that both sides have, and whether it is clean. None: the file is
-        binary, or it conflicts and is too large for a text."""
+        binary, or it conflicts and is too large for a text. A conflict has a text only with
+        `labels`."""
         # Any other name is that of a driver that is not configured, for which git merges text.
         driver = self._attributes.of(path).get(b"merge")
         if driver in (False, b"binary"):

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from support.repositories.small_histories import SmallHistory, merge, pick, rebase, text
 
-from quorepo.storage.operations import edited_tree, new_objects
+from quorepo.storage.operations import edited_tree, line_merges, new_objects
 from quorepo.storage.operations.edited_tree import EditedTree, encode_tree
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT
@@ -52,6 +52,14 @@ def test_a_rebase_compares_and_encodes_a_wide_folder_no_more_than_needed(history
     assert max(commits.values()) <= 3  # for its tree and parents, its message, and its change id
     assert len(sizes) == 1  # of the file that the target adds
     assert history.files(made) == files | {"wide/new": b"new"}
+
+
+def test_a_check_without_texts_stops_at_the_first_conflict_of_a_file(history, monkeypatch):
+    edits = [dict.fromkeys(("n1", "n9", "n18"), side) for side in ("ours", "theirs")]
+    sides = history.forked({"a": text()}, *({"a": text(**edit)} for edit in edits))
+    diffs = recorded(monkeypatch, line_merges, "line_changes")
+    assert [conflict.path for conflict in history.check(merge(*sides)).first] == [b"a"]
+    assert len(diffs) == 3  # each side, and the first conflict
 
 
 def test_a_tree_stays_in_the_order_of_git_through_any_edits():
