@@ -21,7 +21,8 @@ class Contents:
     """Merges three versions of a file line by line, with libgit2."""
 
     def __init__(self, folder: Path) -> None:
-        """Creates a file merger. `folder` is an empty scratch folder, which the caller removes."""
+        """Creates a file merger. The first merge creates the scratch `folder`, and the caller
+        removes it."""
         self._folder = folder
 
     @functools.cached_property
@@ -29,6 +30,8 @@ class Contents:
         import pygit2
 
         _ignore_git_configuration()
+        self._folder.parent.mkdir(mode=0o700, exist_ok=True)
+        self._folder.mkdir(mode=0o700, exist_ok=True)
         return pygit2.init_repository(str(self._folder), bare=True)
 
     def merge(

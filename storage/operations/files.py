@@ -54,7 +54,8 @@ def check_path(path: bytes) -> None:
     for name in path.split(b"/"):
         if not name or b"\0" in name:
             raise InvalidArgument(f"path {shown(path)} has an empty part or a NUL")
-        if name in (b".", b"..") or classify_name(name) & Name.DOTGIT:
+        flags = classify_name(name)
+        if flags and flags & (Name.DOT | Name.DOTDOT | Name.DOTGIT):  # `&` of flags is slow
             raise InvalidArgument(f"path {shown(path)}: {shown(name)} is not allowed")
 
 

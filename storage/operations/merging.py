@@ -446,8 +446,6 @@ def _merger(
     file_rules: Sequence[FileRule] = (),
 ) -> Iterator[_Merger]:
     """Yields a merger whose scratch `folder` is removed after the block."""
-    folder.parent.mkdir(mode=0o700, exist_ok=True)
-    folder.mkdir(mode=0o700)
     try:
         yield _Merger(objects, folder, texts, file_rules)
         failpoint("operations.merge.before_keep")

@@ -199,7 +199,7 @@ class NewObjects:
         file.write(header)
         hasher.update(header)
         for type_num, content in self._new.values():
-            entry = encode_header(type_num, len(content)) + deflate(content)
+            entry = encode_header(type_num, len(content)) + deflate(content, may_vary=True)
             file.write(entry)
             hasher.update(entry)
         file.write(hasher.digest())

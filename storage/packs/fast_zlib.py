@@ -1,8 +1,9 @@
 """Provides zlib-ng where it is installed, and else the standard library's zlib.
 
 Both inflate the same streams, but they compress differently, and the nodes of a cluster may differ.
-So only the bases of thin packs are compressed here: one node appends them, and all others copy its
-bytes. Whatever two nodes may each produce, such as an archive or a bundle, uses the standard zlib.
+So only the bases of thin packs and the objects that the API makes are compressed here: one node
+writes them, and all others copy its bytes. Whatever two nodes may each produce, such as an archive
+or a bundle, uses the standard zlib.
 
 `zlib.error` from here is not the standard library's class.
 """

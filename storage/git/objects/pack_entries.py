@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import zlib
 
+from quorepo.storage.packs import fast_zlib
 from quorepo.storage.packs.packfile import OFS_DELTA
 
 _SMALL_WINDOW_BITS = 12
@@ -41,11 +42,15 @@ def encode_header(type_num: int, size: int) -> bytes:
     return bytes(encoded)
 
 
-def deflate(content: bytes) -> bytes:
-    """Compresses an entry's content with zlib. A small window makes small content faster."""
+def deflate(content: bytes, *, may_vary: bool = False) -> bytes:
+    """Compresses an entry's content with zlib. A small window makes small content faster.
+
+    `may_vary`: only this node makes the entry, so it may use a faster library than others have.
+    """
+    library = fast_zlib.zlib if may_vary else zlib
     if len(content) > _SMALL_WINDOW_BYTES:
-        return zlib.compress(content)
-    deflater = zlib.compressobj(wbits=_SMALL_WINDOW_BITS, memLevel=5)
+        return library.compress(content)
+    deflater = library.compressobj(wbits=_SMALL_WINDOW_BITS, memLevel=5)
     return deflater.compress(content) + deflater.flush()
 
 

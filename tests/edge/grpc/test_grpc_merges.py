@@ -16,6 +16,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.grpc.calls import call_deadlines
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
+from quorepo.storage.operations.conflicts import TEXT_BYTES_MAX
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, repository_pb2
 
 PB = operation_pb2
@@ -171,6 +172,9 @@ def test_folder_of_a_merge_whose_worker_was_killed_is_removed(
     with serving_api(tmp_path / "data") as own:
         assert not left.exists(), "removed when the node starts"
         diverge(work, 8)
+        for branch in "one", "two":  # only a file this large is merged in a folder
+            work.git("switch", "--quiet", branch)
+            work.commit("large", {"large": branch * TEXT_BYTES_MAX})
         publish(own, work, "merges/killed")
         before = refs_of(own.under_test.url("merges/killed"))
         error = own.refused(own.operations.Merge, merge("merges/killed"))
