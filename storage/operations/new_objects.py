@@ -130,9 +130,9 @@ class NewObjects:
 
     def edit_tree(self, tree: bytes | None) -> EditedTree:
         """Returns a tree's entries for editing; none for None. Raises NotFound."""
-        if tree in self._edited:
-            return self._edited.pop(tree)
-        return EditedTree({} if tree is None else self.entries(tree))
+        if tree is None:
+            return EditedTree({})
+        return self._edited.pop(tree) if tree in self._edited else EditedTree(self.entries(tree))
 
     def add_tree(self, edited: EditedTree) -> bytes:
         """Adds a tree and returns its id. The caller must not use `edited` afterwards."""

@@ -47,10 +47,11 @@ def deflate(content: bytes, *, may_vary: bool = False) -> bytes:
 
     `may_vary`: only this node makes the entry, so it may use a faster library than others have.
     """
-    library = fast_zlib.zlib if may_vary else zlib
+    compress = fast_zlib.zlib.compress if may_vary else zlib.compress
+    compressobj = fast_zlib.zlib.compressobj if may_vary else zlib.compressobj
     if len(content) > _SMALL_WINDOW_BYTES:
-        return library.compress(content)
-    deflater = library.compressobj(wbits=_SMALL_WINDOW_BITS, memLevel=5)
+        return compress(content)
+    deflater = compressobj(wbits=_SMALL_WINDOW_BITS, memLevel=5)
     return deflater.compress(content) + deflater.flush()
 
 
