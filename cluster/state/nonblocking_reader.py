@@ -104,7 +104,7 @@ class NonblockingReader:
         self, repository_id: str, refs_max: int, known: KnownPacks | None = None
     ) -> RepositorySnapshot | None:
         """Returns a repository's snapshot; None if absent, above `refs_max` or not readable now."""
-        return self._read_together(
+        return self.read_together(
             lambda connection: snapshot_in(
                 connection, repository_id, self._generation, refs_max, known
             )
@@ -116,7 +116,7 @@ class NonblockingReader:
         if known.generation != self._generation:
             return None
         row = known.repository
-        return self._read_together(
+        return self.read_together(
             lambda connection: changes_in(
                 connection, row.repository_id, row.revision, known.generation, changes_max, known
             )
@@ -164,9 +164,11 @@ class NonblockingReader:
             return None
         return found
 
-    def _read_together[Row](
+    def read_together[Row](
         self, function: Callable[[sqlite3.Connection], Row | None]
     ) -> Row | None:
+        """Like `read`, in one transaction. `function` may raise only what `read` catches."""
+
         def in_transaction(connection: sqlite3.Connection) -> Row | None:
             connection.execute("BEGIN")
             found = function(connection)

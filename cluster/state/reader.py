@@ -39,14 +39,11 @@ from quorepo.cluster.state.lookups.by_key import (
     snapshot_in,
 )
 from quorepo.cluster.state.lookups.forks import counter_at
-from quorepo.cluster.state.lookups.history import transactions_after
-from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.schema.recovery import repository_cut, whole_entries
 from quorepo.cluster.state.machine.schema.row_checks import (
     check_history,
     check_indexed,
-    check_page,
     check_rows,
     check_span,
 )
@@ -62,7 +59,6 @@ from quorepo.cluster.state.rows import (
     RepositoryChanges,
     RepositoryRow,
     RepositorySnapshot,
-    TransactionRow,
     repository_row,
 )
 from quorepo.cluster.state.sums.checks import check_applied, check_head
@@ -337,23 +333,6 @@ class StateReader:
 
     # ---- connections
 
-    def transactions(
-        self, after_index: int, limit: int, only: str = ""
-    ) -> tuple[list[TransactionRow], int, int]:
-        """Reads the transactions after a log index in log order, of all repositories or `only`.
-
-        Returns: `limit` of them and the rest of the last one's entry, and the log index and log
-        time (Unix ms) up to which there are no others: those of the last one, or of the state.
-        """
-        with self._reading() as (_, connection):
-            found = transactions_after(connection, after_index, limit, only)
-            if len(found) >= limit:
-                return found, found[-1].log_index, found[-1].time_ms
-            index, time_ms = connection.execute(
-                "SELECT applied_index, log_time_ms FROM position"
-            ).fetchone()
-        return found, index, time_ms
-
     def changed_repositories(self, after_index: int, limit: int) -> tuple[set[str], int, bool]:
         """Reads which repositories the next `limit` or so transactions after a log index changed.
 
@@ -370,23 +349,6 @@ class StateReader:
         if isinstance(last_index, int) and after_index < last_index < applied_index:
             return ids, last_index, True
         return ids, applied_index, False
-
-    def changes_of(
-        self, repository_id: str, counter: int, after_position: int, limit: int
-    ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
-        """Returns a page of one transaction's ref changes, as (position, name, old, new)."""
-        with self._reading() as (_, connection):
-            if is_purged(connection, repository_id):
-                return []
-
-            first = repository_id, counter, after_position
-            check_page(connection, "ref_changes", "repository_id, counter, position", first, limit)
-
-            return connection.execute(
-                "SELECT position, name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?"
-                " AND counter = ? AND position > ? ORDER BY position LIMIT ?",
-                (repository_id, counter, after_position, limit),
-            ).fetchall()
 
     def prune_roots(self, repository_id: str, since_ms: int) -> PruneRoots | None:
         """Returns the objects that a prune must keep; None for an unknown repository.

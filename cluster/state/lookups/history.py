@@ -16,7 +16,7 @@ from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX, former_path
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import HistoryTable, whole_entries
-from quorepo.cluster.state.machine.schema.row_checks import check_rows
+from quorepo.cluster.state.machine.schema.row_checks import check_page, check_rows
 from quorepo.cluster.state.rows import TransactionRow
 
 _INDEX_MAX = 2**48
@@ -53,6 +53,22 @@ def transactions_after(
             label = label_at(connection, index, actor)
             found.append(TransactionRow(*values, place, place == len(entry) - 1, label))
     return found
+
+
+def transaction_page(
+    connection: Connection, after_index: int, limit: int, only: str = ""
+) -> tuple[list[TransactionRow], int, int]:
+    """Reads the transactions after a log index in log order, of all repositories or `only`.
+
+    Returns: `limit` of them and the rest of the last one's entry, and the log index and log
+    time (Unix ms) up to which there are no others: those of the last one, or of the state.
+    """
+    found = transactions_after(connection, after_index, limit, only)
+    if len(found) >= limit:
+        return found, found[-1].log_index, found[-1].time_ms
+    query = "SELECT applied_index, log_time_ms FROM position"
+    index, time_ms = connection.execute(query).fetchone()
+    return found, index, time_ms
 
 
 def history_from(
@@ -137,6 +153,23 @@ def _indexes_of(storage: Connection, key: str, first: int) -> Iterator[int]:
         while row := at(counter):
             yield row[1]
             counter = row[0] + 1
+
+
+def ref_change_page(
+    connection: Connection, repository_id: str, counter: int, after_position: int, limit: int
+) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
+    """Returns a page of one transaction's ref changes, as (position, name, old, new)."""
+    if is_purged(connection, repository_id):
+        return []
+
+    first = repository_id, counter, after_position
+    check_page(connection, "ref_changes", "repository_id, counter, position", first, limit)
+
+    return connection.execute(
+        "SELECT position, name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?"
+        " AND counter = ? AND position > ? ORDER BY position LIMIT ?",
+        (repository_id, counter, after_position, limit),
+    ).fetchall()
 
 
 def ref_changes(

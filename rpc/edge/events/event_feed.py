@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from quorepo.rpc.edge.events.event_paths import ALL_REPOSITORIES, PUBLIC
 from quorepo.rpc.edge.events.event_stream import EventStream, Position
+from quorepo.rpc.edge.events.shared_reads import SharedReads
 from quorepo.rpc.edge.key_index import KeyIndex
 from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import QuorepoError
@@ -18,6 +19,7 @@ from quorepo.storage.errors import QuorepoError
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 0.05
+_WOKEN_AT_ONCE = 64  # thousands in one iteration of the event loop would delay other requests
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -36,6 +38,8 @@ class EventFeed:
     def __init__(self, states: States, stream: EventStream, stopping: asyncio.Event) -> None:
         """`stream` covers all repositories."""
         self._states, self._stream, self._stopping = states, stream, stopping
+        self.shared_reads = SharedReads(states)
+        self._waking = asyncio.Semaphore(_WOKEN_AT_ONCE)
         self._topics = KeyIndex[Watcher]()
         self._filtered: set[Watcher] = set()  # their topics need the directory
         self._position: Position | None = None  # all whom an earlier change concerns were woken
@@ -61,6 +65,7 @@ class EventFeed:
             if not self._topics.keys_of:
                 self._task.cancel()
                 self._task = self._position = None
+                self.shared_reads.invalidate()  # frees its memory
 
     def subscribe(self, watcher: Watcher) -> None:
         """Makes later changes wake a watcher. It must then read to the end of the history."""
@@ -82,6 +87,8 @@ class EventFeed:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 await watcher.due.wait()
+        async with self._waking:
+            await asyncio.sleep(0)
         return watcher.due.is_set()
 
     def skip(self, watcher: Watcher) -> None:
@@ -119,6 +126,7 @@ class EventFeed:
                 return
 
     def _wake(self, watchers: set[Watcher], reached: Position | None) -> None:
+        self.shared_reads.invalidate()
         for watcher in watchers:
             if not watcher.due.is_set():
                 watcher.quiet_until = self._position

@@ -1,11 +1,11 @@
-"""Reads the events after a cursor, a page at a time. Must not know where they are sent."""
+"""Reads the events after a cursor, a page at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from functools import partial
 from sqlite3 import Connection
 from typing import NamedTuple
@@ -14,6 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups.by_key import applied_index_in
+from quorepo.cluster.state.lookups.history import ref_change_page, transaction_page
 from quorepo.cluster.state.lookups.paths import PathChange, renames_after, renames_cut
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.machine.apply import load_position
@@ -33,6 +34,7 @@ from quorepo.rpc.edge.events.event_cursors import (
 )
 from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
 from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location, topics_of
+from quorepo.rpc.edge.events.shared_reads import SharedReads
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import RepositoryNotFound
@@ -42,6 +44,7 @@ from quorepo.v1 import event_pb2
 _RefChange = tuple[int, bytes, bytes | None, bytes | None]  # position, name, old, new
 
 _CHANGES_PER_MESSAGE = 1000
+_FEW_ROWS = 8
 _KINDS = {
     "create": event_pb2.Event.KIND_REPOSITORY_CREATED,
     "update": event_pb2.Event.KIND_REFS_CHANGED,
@@ -69,6 +72,23 @@ class Position(NamedTuple):
         return self.cursor.transactions.done + self.directory_index
 
 
+class Crowd(NamedTuple):
+    """What a watcher's stream needs because thousands of others may run beside it."""
+
+    reads: SharedReads
+    turns: asyncio.Semaphore  # held during each read in a thread
+    pace: Callable[[], Awaitable[None]]  # awaited before each event
+
+
+class _Page(NamedTuple):
+    """The changes after a cursor, whoever may see them, and how far the states were read."""
+
+    changes: list[TransactionRow | PathChange]
+    reached: int  # the log index up to which `changes` has all transactions
+    time_ms: int
+    directory_index: int
+
+
 class EventStream:
     """Reads the repository events for one watcher, page by page, and advances its cursor."""
 
@@ -81,10 +101,12 @@ class EventStream:
         request: event_pb2.WatchRequest,
         only: str,
         who: Callable[[], Identity],
-        turns: asyncio.Semaphore | None = None,
+        crowd: Crowd | None = None,
     ) -> None:
-        """`only` is the id of the watched repository; empty for all. Each read holds `turns`."""
-        self._turns = turns or contextlib.nullcontext()
+        """`only` is the id of the watched repository; empty for all."""
+        self._shared_reads = crowd.reads if crowd else None
+        self._turns = crowd.turns if crowd else contextlib.nullcontext()
+        self.pace = crowd.pace if crowd else partial(asyncio.sleep, 0)
         self._event_paths = event_paths
         self._reads = reads
         self._visible_refs = visible_refs
@@ -135,58 +157,88 @@ class EventStream:
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
         """The next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
         mark = self.cursor.transactions
-        changes, reached = await self._changes(lambda: True)
-        for change in changes:
+        key = "page", self._only, self.cursor
+        page = await self._shared(key, self._read_page, lambda page: len(page.changes))
+        self._note_read(page)
+        for change in page.changes:
             group, end = GROUP_DIRECTORY, WHOLE
             if isinstance(change, TransactionRow):
                 group, end = GROUP_STORAGE, positions_of(change).stop
                 if (change.log_index, end) <= (mark.log_index, mark.position):
                     continue  # the watch resumed inside this shared entry
             if self._only in ("", change.repository_id):
+                await self.pace()  # neither a replay nor a crowd may hold the event loop
                 async for response in self._responses_for(change):
                     yield response
             self._advance(group, change.log_index, end)
-        self._advance(GROUP_STORAGE, max(mark.log_index, reached))
+        self._advance(GROUP_STORAGE, max(mark.log_index, page.reached))
 
     async def skim(self, with_paths: Callable[[], bool], *, with_readers: bool) -> set[str]:
         """Moves past the next page, and returns its topics: only the ids unless `with_paths()`."""
-        changes, reached = await self._changes(with_paths)
-        topics = {change.repository_id for change in changes}
+        page = await self._read_page(with_paths)
+        self._note_read(page)
+        topics = {change.repository_id for change in page.changes}
         if topics and with_paths():
             topics = await self.read(partial(topics_of, topics, with_readers=with_readers))
-        if renames := [change for change in changes if isinstance(change, PathChange)]:
+        if renames := [change for change in page.changes if isinstance(change, PathChange)]:
             self._advance(GROUP_DIRECTORY, renames[-1].log_index)
-        self._advance(GROUP_STORAGE, max(self.cursor.transactions.log_index, reached))
+        self._advance(GROUP_STORAGE, max(self.cursor.transactions.log_index, page.reached))
         return topics
 
-    async def _changes(
-        self, needs_paths: Callable[[], bool]
-    ) -> tuple[list[TransactionRow | PathChange], int]:
-        rows, reached, self._time_ms = await self._in_thread(self._transactions)
+    async def _read_page(self, needs_paths: Callable[[], bool] = lambda: True) -> _Page:
+        done = self.cursor.transactions.done
+        (rows, reached, time_ms), cut_index = await self._history_rows(
+            lambda storage, limit: transaction_page(storage, done, limit, self._only),
+            PAGE,
+            lambda found: len(found[0]),
+        )
+        check_kept(done, cut_index)
+
         if rows and needs_paths():
             await self._reads.states.confirm()  # renames, paths and grants must be as new
         found = self._reads.states.right_now(GROUP_DIRECTORY, self._renames)
         if found is None:
             found = await self._in_thread(lambda: self._directory.read(self._renames))
         assert found is not None
-        renames, self.directory_index = found
+        renames, directory_index = found
         changes, reached = in_order(rows, reached, renames, self.cursor.transactions)
-        self.has_more = len(changes) >= PAGE
-        return changes, reached
+        return _Page(changes, reached, time_ms, directory_index)
+
+    def _note_read(self, page: _Page) -> None:
+        self._time_ms = page.time_ms
+        self.directory_index = page.directory_index
+        self.has_more = len(page.changes) >= PAGE
+
+    def _shared[T](
+        self,
+        key: Hashable,
+        read: Callable[[], Awaitable[T]],
+        rows_of: Callable[[T], int] = lambda _: 1,
+    ) -> Awaitable[T]:
+        """Runs a read once for all watchers. `key` must have all that its result depends on."""
+        return self._shared_reads.get(key, read, rows_of) if self._shared_reads else read()
 
     async def _in_thread[T](self, function: Callable[[], T]) -> T:
         async with self._turns:
             return await self._reads.states.in_thread(function)
 
-    def _transactions(self) -> tuple[list[TransactionRow], int, int]:
-        """Reads the next page of transactions. Blocks.
+    async def _history_rows[T](
+        self, query: Callable[[Connection, int], T], limit: int, count_of: Callable[[T], int]
+    ) -> tuple[T, int]:
+        """Returns `query(storage, limit)`, and the log index up to which the history was cut.
 
-        It checks for a cut of the history last, as a cut can overtake a slow watcher at any time.
+        A cut can overtake a slow watcher at any time. Most results have a row or two, which cost
+        less than a switch of threads. So it first asks for a few rows on the event loop.
         """
-        done = self.cursor.transactions.done
-        page = self._storage.transactions(done, PAGE, self._only)
-        check_kept(done, self._storage.read(group_cut)[0])
-        return page
+
+        def read(limit: int, storage: Connection) -> tuple[T, int]:
+            return query(storage, limit), group_cut(storage)[0]
+
+        few = min(limit, _FEW_ROWS)
+        found = self._reads.states.nonblocking.ask_together(GROUP_STORAGE, partial(read, few))
+        if found is not None and count_of(found[0]) < few:
+            return found
+        return await self._in_thread(partial(self._storage.read, partial(read, limit)))
 
     def _renames(self, directory: Connection) -> tuple[list[PathChange], int]:
         done = self.cursor.renames.done
@@ -203,17 +255,15 @@ class EventStream:
     async def _look_up[T](self, function: Callable[[Connection, Connection], T]) -> T:
         """Like `read`, for a few rows by key: a thread would cost more than the lookup."""
         ask = self._reads.states.right_now
-        async with self._turns:
-            await asyncio.sleep(0)  # a replay must not hold the event loop
-            found = ask(GROUP_STORAGE, lambda s: ask(GROUP_DIRECTORY, partial(function, s)))
+        found = ask(GROUP_STORAGE, lambda s: ask(GROUP_DIRECTORY, partial(function, s)))
         return await self.read(function) if found is None else found
 
     def _advance(self, group: int, index: int, position: int = WHOLE) -> None:
         mark = Mark(index, position, timeline_of_entry(self._timelines[group], index))
         if group == GROUP_STORAGE:
-            self.cursor = self.cursor._replace(transactions=mark)
+            self.cursor = Cursor(mark, self.cursor.renames)
         else:
-            self.cursor = self.cursor._replace(renames=mark)
+            self.cursor = Cursor(self.cursor.transactions, mark)
 
     def _message(self, event: event_pb2.Event, position: int = WHOLE) -> event_pb2.WatchResponse:
         self._advance(event.group, event.index, position)
@@ -222,7 +272,8 @@ class EventStream:
     async def _responses_for(
         self, change: TransactionRow | PathChange
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        now = await self._look_up(partial(current_location, change))
+        look_up = partial(self._look_up, partial(current_location, change))
+        now = await self._shared(("location", change), look_up)
         if isinstance(change, TransactionRow) and change.counter < now.shown_from:
             return
         paths = self._event_paths.shown(self._who(), change, now)
@@ -251,7 +302,8 @@ class EventStream:
         self, change: PathChange, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Yields a finished import's or restore's events, as if a push had made the repository."""
-        refs, request_id = await self.read(lambda storage, _: filled_with(change, storage))
+        read = partial(self.read, lambda storage, _: filled_with(change, storage))
+        refs, request_id = await self._shared(("filling", change), read, lambda got: len(got[0]))
 
         async def page(start: int) -> list[_RefChange]:
             part = refs[start : start + _CHANGES_PER_MESSAGE + 1]
@@ -270,25 +322,34 @@ class EventStream:
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         mark = self.cursor.transactions
 
-        def read(start: int) -> list[_RefChange]:
-            key, limit = row.repository_id, _CHANGES_PER_MESSAGE + 1
-            changes = self._storage.changes_of(key, row.counter, start - 1, limit)
-            if not changes:  # a cut may have taken them since the row was read
-                check_kept(row.log_index - 1, self._storage.read(group_cut)[0])
-            return changes
-
-        async def page(start: int) -> list[_RefChange]:
-            return await self._in_thread(partial(read, start))
+        def page(start: int) -> Awaitable[list[_RefChange]]:
+            read = partial(self._ref_changes, row, start)
+            return self._shared(("ref changes", row, start), read, len)
 
         event = _event(_KINDS[row.kind], GROUP_STORAGE, row, paths)
         event.revision.incarnation, event.revision.counter = row.incarnation, row.counter
         if event.kind in _WITH_DETAILS:
             await self._add_details(event)
         is_first = row.counter == 1 and mark.log_index != row.log_index
-        if is_first and await self.read(lambda storage, _: creates(row, storage)):
+        if is_first and await self._creates(row):
             yield self._message(_creation(event), 0)
         async for response in self._parts(event, mark, positions_of(row), page):
             yield response
+
+    async def _ref_changes(self, row: TransactionRow, start: int) -> list[_RefChange]:
+        """Reads the ref changes of one message from position `start`, and the next one if any."""
+
+        def query(storage: Connection, limit: int) -> list[_RefChange]:
+            return ref_change_page(storage, row.repository_id, row.counter, start - 1, limit)
+
+        changes, cut_index = await self._history_rows(query, _CHANGES_PER_MESSAGE + 1, len)
+        if not changes:  # a cut may have taken them since the row was read
+            check_kept(row.log_index - 1, cut_index)
+        return changes
+
+    async def _creates(self, row: TransactionRow) -> bool:
+        read = partial(self.read, lambda storage, _: creates(row, storage))
+        return await self._shared(("creates", row), read)
 
     async def _parts(
         self,
@@ -317,10 +378,13 @@ class EventStream:
                     )
             if event.ref_changes or not changes:
                 yield self._message(event, positions.start + handled if more else positions.stop)
+            if more:
+                await self.pace()
 
     async def _add_details(self, event: event_pb2.Event) -> None:
         """Adds a fork's source or HEAD's branch to an event, from the repository as it is now."""
-        row = await self._in_thread(lambda: self._storage.repository(event.repository_id))
+        read = partial(self._in_thread, partial(self._storage.repository, event.repository_id))
+        row = await self._shared(("repository", event.repository_id), read)
         if row is None:
             return
         hidden = self._visible_refs.hidden_from(self._who())

@@ -1,8 +1,13 @@
-"""Paces the opening of watches, because all watchers come back at once after a restart."""
+"""Paces watchers, so that other requests do not wait behind thousands of them.
+
+All watchers come back at once after a restart, and one event can wake all of them.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from quorepo.rpc.edge.request.slots import OwnSlots
 
@@ -34,3 +39,24 @@ class WatchAdmission:
                 quiet = quiet + 1 if arrivals == self._arrivals else 0
                 if quiet == _QUIET_TICKS:
                     return
+
+
+class WatchPace:
+    """A queue for the messages of open watches, in which users take turns.
+
+    gRPC reports finished writes and new calls through one queue, and under load the event loop gets
+    one of them in each iteration. So a message passes here only in every second iteration. If more
+    did, new calls would wait in gRPC's queue until an event had reached all its watchers.
+    """
+
+    def __init__(self) -> None:
+        self._first_of_user = OwnSlots(asyncio.Lock)
+        self._turn = asyncio.Lock()
+
+    def of(self, user: str) -> Callable[[], Awaitable[None]]:
+        """Returns the function that a watch of this user awaits before it prepares a message."""
+        return partial(self._wait, self._first_of_user.mine(user))
+
+    async def _wait(self, first_of_user: asyncio.Lock) -> None:
+        async with first_of_user, self._turn:
+            await asyncio.sleep(0)

@@ -71,6 +71,11 @@ class NonblockingReads:
         reader = self._readers[group]
         return None if reader.moment() is None else reader.read(query)
 
+    def ask_together[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
+        """Like `ask`, for a query whose statements must see the same version of the state."""
+        reader = self._readers[group]
+        return None if reader.moment() is None else reader.read_together(query)
+
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from quorepo.cluster.state.lookups.history import transaction_page
 from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import import_pb2
@@ -81,7 +83,7 @@ def changes(demo: Demo, node: str) -> int:
     reader = StateReader(GroupLayout(demo.nodes[node].data_dir, _STORAGE))
     try:
         count, after = 0, 0
-        while page := reader.transactions(after, 500)[0]:
+        while page := reader.read(partial(transaction_page, after_index=after, limit=500))[0]:
             count += sum(row.kind not in ("replace", "prune") for row in page)
             after = page[-1].log_index
         return count

@@ -7,9 +7,11 @@ import contextlib
 import dataclasses
 import threading
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import grpc
 
+from quorepo.cluster.state.lookups.history import ref_changes, transaction_page
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.storage.disk.layout import GroupLayout
@@ -151,7 +153,7 @@ def _history_of(demo: Demo, node: str) -> list[Change]:
     try:
         rows: list[TransactionRow] = []
         after = 0
-        while page := reader.transactions(after, 500)[0]:
+        while page := reader.read(partial(transaction_page, after_index=after, limit=500))[0]:
             rows.extend(page)
             after = page[-1].log_index
         return list(_changes(reader, rows))
@@ -161,6 +163,7 @@ def _history_of(demo: Demo, node: str) -> list[Change]:
 
 def _changes(reader: StateReader, rows: Iterable[TransactionRow]) -> Iterable[Change]:
     for row in rows:
-        for _, name, old, new in reader.changes_of(row.repository_id, row.counter, -1, 10_000):
+        read = partial(ref_changes, repository_id=row.repository_id, counter=row.counter)
+        for name, old, new in reader.read(read):
             oids = (old or b"").hex(), (new or b"").hex()
             yield Change(row.log_index, row.counter, row.repository_id, name, *oids)

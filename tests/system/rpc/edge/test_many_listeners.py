@@ -1,4 +1,4 @@
-"""Idle watchers and webhooks on real nodes: their cost at full size, and a snapshot under them."""
+"""Watchers and webhooks on real nodes: their cost at full size, and a snapshot under them."""
 
 import contextlib
 import itertools
@@ -95,6 +95,42 @@ def test_5000_idle_watchers_add_little_to_a_push(sites, work, heartbeat_s):
         push(site, "team/quiet")
         assert {next(events(call)).path for call in calls} == {"team/quiet"}
     assert ratio <= 1.2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_other_requests_pass_while_5000_watchers_of_one_repository_get_events(tmp_path):
+    """A wait is counted in the node's CPU time, which does not depend on the machine's load."""
+    with (
+        Demo(tmp_path / "demo", nodes=1) as demo,
+        client_of(demo) as client,
+        grpc.insecure_channel(demo.nodes["n1"].grpc) as channel,
+        ThreadPoolExecutor(16) as pool,
+    ):
+        client.repositories.create("app")
+        token = client.users.add("ada").token
+        demo.cli("access", "grant", "ada", "read", "app")
+        calls = list(pool.map(lambda _: watch(channel, token, "app"), range(5000)))
+        waits_s, pid = [], demo.nodes["n1"].pid
+
+        def measure(request):
+            before_s = cpu_s(pid)
+            request()
+            waits_s.append(cpu_s(pid) - before_s)
+
+        for number in range(3):
+            measure(lambda n=number: client.repositories.update("app", description=f"{n}"))
+        received = pool.submit(
+            lambda: {
+                tuple(event.revision.counter for event in itertools.islice(events(call), 3))
+                for call in calls
+            }
+        )
+        while not received.done():
+            measure(lambda: client.repositories.get("app"))
+    print(f"the longest of {len(waits_s)} requests waited {max(waits_s):.2f} s")
+    assert received.result() == {(1, 2, 3)}
+    assert max(waits_s) <= 1
 
 
 @pytest.mark.slow

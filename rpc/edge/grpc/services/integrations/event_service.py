@@ -23,8 +23,8 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_feed import EventFeed
 from quorepo.rpc.edge.events.event_paths import EventPaths
-from quorepo.rpc.edge.events.event_stream import EventStream
-from quorepo.rpc.edge.events.watch_admission import WatchAdmission
+from quorepo.rpc.edge.events.event_stream import Crowd, EventStream
+from quorepo.rpc.edge.events.watch_admission import WatchAdmission, WatchPace
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
@@ -77,6 +77,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         self._watchers = Shares(self._at_most)
         self._turns = OwnSlots(lambda: asyncio.Semaphore(_READS_PER_USER))
         self._admission = WatchAdmission()
+        self._pace = WatchPace()
         metrics.watchers.set_function(lambda: self._watchers.taken)
         metrics.watch_lag_entries.set_function(self._feed.lag_entries)
 
@@ -123,8 +124,9 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             if request.repository_id not in ("", only):
                 raise Unavailable("the repository was renamed meanwhile", next_step="try again")
             ctx.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
-        turns = self._turns.mine(user_of(user_served()))
-        stream = self._new_stream(request, only, lambda: ctx.identity, turns)
+        user = user_of(user_served())
+        crowd = Crowd(self._feed.shared_reads, self._turns.mine(user), self._pace.of(user))
+        stream = self._new_stream(request, only, lambda: ctx.identity, crowd)
         await stream.begin()
         return stream
 
@@ -158,6 +160,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                     continue
                 with self._guard.idle(partial(feed.check_topics, watcher)):
                     while not await feed.wait(watcher, said + heartbeat_s):
+                        await stream.pace()  # after an event, all heartbeats are due together
                         if self._readiness.is_cut_off():  # a heartbeat would say "nothing new"
                             raise Unavailable(
                                 "this node has no leader, and gets no events",
