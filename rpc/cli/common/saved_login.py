@@ -6,7 +6,6 @@ git starts a process for each use, so reading a fresh token imports only the sta
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -22,20 +21,36 @@ class LoginError(Exception):
     """Raised when a saved login cannot be used. The message is for the user."""
 
 
-@dataclasses.dataclass(repr=False)
 class SavedLogin:
-    """One cluster's credential. The fields from `client_id` on are for single sign-on."""
+    """One cluster's credential. The fields from `client_id` on are for single sign-on.
 
-    url: str
-    token: str = ""
-    endpoints: Sequence[str] = ()  # of --endpoint, for the next login
-    client_id: str = ""
-    token_endpoint: str = ""
-    revocation_endpoint: str = ""
-    refresh_token: str = ""
-    issued_s: float = 0  # all three by this machine's clock
-    refresh_s: float = 0
-    expires_s: float = 0
+    It is no dataclass, because importing that module would delay every git command by a fifth.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        token: str = "",
+        *,
+        endpoints: Sequence[str] = (),
+        client_id: str = "",
+        token_endpoint: str = "",
+        revocation_endpoint: str = "",
+        refresh_token: str = "",
+        issued_s: float = 0,
+        refresh_s: float = 0,
+        expires_s: float = 0,
+    ) -> None:
+        self.url = url
+        self.token = token
+        self.endpoints = endpoints  # of --endpoint, for the next login
+        self.client_id = client_id
+        self.token_endpoint = token_endpoint
+        self.revocation_endpoint = revocation_endpoint
+        self.refresh_token = refresh_token
+        self.issued_s = issued_s  # all three by this machine's clock
+        self.refresh_s = refresh_s
+        self.expires_s = expires_s
 
     def is_fresh(self) -> bool:
         """Returns whether the token needs no refresh. After a clock was set back, it needs one."""
@@ -57,7 +72,7 @@ class SavedLogin:
         from quorepo.storage.disk.layout import write_durably
 
         # On several lines, so that a copy under another name is refused as a token, and not sent.
-        write_durably(path, json.dumps(dataclasses.asdict(self), indent=2).encode(), 0o600)
+        write_durably(path, json.dumps(vars(self), indent=2).encode(), 0o600)
 
 
 def is_login(token_file: str | None) -> bool:

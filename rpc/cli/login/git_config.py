@@ -38,8 +38,6 @@ def configure(login_file: Path, url: str, ca_file: Path | None, others: Sequence
     have no helper of their own. Raises Failure or OSError."""
     from quorepo.storage.disk.layout import write_durably
 
-    # -E and -P: git runs the helper in a work tree, whose Python files must not be imported.
-    helper = [Path(sys.executable).as_posix(), "-EPm", git_helper.__name__, login_file.as_posix()]
     path = settings_file(login_file)
     _remove_include(path)
     lines = []
@@ -47,7 +45,7 @@ def configure(login_file: Path, url: str, ca_file: Path | None, others: Sequence
         lines += [
             f"[credential {_quoted(one)}]",
             "\thelper =",  # drops the user's other helpers, which would store and replay the token
-            f"\thelper = {_quoted('!' + shlex.join(helper))}",
+            f"\thelper = {_quoted(_helper_command(login_file))}",
             "\tuseHttpPath = true",  # or git-lfs would not match a URL with a path
         ]
         if ca_file:
@@ -58,6 +56,21 @@ def configure(login_file: Path, url: str, ca_file: Path | None, others: Sequence
     _git_config("quorepo-login.path", path.as_posix())
     _git_config("--rename-section", "quorepo-login", "include")
     write_durably(path, "\n".join([*lines, ""]).encode())
+
+
+def _helper_command(login_file: Path) -> str:
+    """Returns the value of `credential.helper`. git runs it with `sh`, also on Windows.
+
+    git calls `store` after every success. Starting Python for that would take longer than a small
+    fetch, so the shell does it only if there are refusals to forget.
+    """
+    # -E and -P: git runs the helper in a work tree, whose Python files must not be imported.
+    helper = [Path(sys.executable).as_posix(), "-EPm", git_helper.__name__, login_file.as_posix()]
+    refusals = login_file.with_name(git_helper.REFUSALS_FILE).as_posix()
+    is_needless = f'[ "$1" = store ] && [ ! -e {shlex.quote(refusals)} ]'
+    read_request = "while read -r _; do :; done"  # or an old git could die of SIGPIPE
+    body = f'if {is_needless}; then {read_request}; else exec {shlex.join(helper)} "$1"; fi'
+    return f"!f() {{ {body}; }}; f"
 
 
 def _unclaimed(urls: Sequence[str]) -> Iterator[str]:

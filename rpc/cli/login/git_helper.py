@@ -6,7 +6,6 @@ subcommand, because loading the command line would delay every fetch.
 
 from __future__ import annotations
 
-import hashlib
 import sys
 import time
 from pathlib import Path
@@ -19,6 +18,7 @@ from quorepo.rpc.cli.common.saved_login import (
 )
 from quorepo.storage.processes.core_dumps import forbid_core_dumps
 
+REFUSALS_FILE = "refusals"  # beside the login; it has one byte for each
 _STATE = "state[]=quorepo:"
 # git-lfs asks again after every refusal, without end. So many in quick succession stop it.
 _REFUSALS_MAX, _SUCCESSION_S = 4, 5
@@ -28,7 +28,7 @@ def main(login_file: str, action: str) -> None:
     """Serves one request. `erase` deletes nothing, because a refusal must not end a login."""
     request = sys.stdin.buffer.read().decode(errors="replace").splitlines()
     path = Path(login_file)
-    refusals = path.with_name("refusals")  # one byte for each
+    refusals = path.with_name(REFUSALS_FILE)
     answer = []
     try:
         if action == "get":
@@ -63,6 +63,8 @@ def _credential(path: Path, request: list[str]) -> list[str]:
 
 
 def _state(token: str) -> str:
+    import hashlib  # here, because only single sign-on needs it
+
     return _STATE + hashlib.sha256(token.encode()).hexdigest()
 
 

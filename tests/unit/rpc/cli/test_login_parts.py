@@ -221,7 +221,30 @@ def test_the_credential_helper_imports_nothing_heavy(tmp_path):
     argv = [sys.executable, "-Ximporttime", "-EPm", git_helper.__name__, tmp_path / "login", "get"]
     done = subprocess.run(argv, input="", capture_output=True, text=True, check=True)
     assert done.stdout == "username=quorepo\npassword=secret\n"
-    assert not {"click", "ssl", "filelock", "grpc", "asyncio"} & set(done.stderr.split())
+    heavy = {"click", "ssl", "filelock", "grpc", "asyncio", "dataclasses", "hashlib"}
+    assert not heavy & set(done.stderr.split())
+
+
+def test_a_success_starts_python_only_to_forget_refusals(tmp_path, monkeypatch):
+    folder, python, starts = tmp_path / "it's $a b", tmp_path / "python", tmp_path / "starts"
+    folder.mkdir()
+    python.write_text(f'#!/bin/sh\necho "$4" >>{starts}\nexec {sys.executable} "$@"\n')
+    python.chmod(0o700)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "global"))
+    monkeypatch.setattr(git_config, "sys", SimpleNamespace(executable=python, platform="linux"))
+    SavedLogin("url", "secret").save(folder / "login")
+    git_config.configure(folder / "login", "https://git.test", None)
+
+    def credential(action, request):
+        argv = ["git", "credential", action]
+        return subprocess.run(argv, input=request, capture_output=True, check=True).stdout
+
+    filled = credential("fill", b"url=https://git.test/app\n")
+    for action in ("approve", "reject", "approve", "approve"):
+        credential(action, filled)
+    assert b"password=secret" in filled
+    assert starts.read_text().split() == ["get", "erase", "store"]
+    assert not (folder / git_helper.REFUSALS_FILE).exists()
 
 
 @pytest.mark.parametrize("own", ["[a]\n\tb = c\n# mine\n", "[include]\n\tpath = x\n", ""])
