@@ -17,8 +17,7 @@ from quorepo.rpc.cli.common.output import console, draw, emit, emit_done, note, 
 from quorepo.rpc.cli.common.unit_options import Duration
 
 if TYPE_CHECKING:
-    from rich.console import RenderableType
-
+    from quorepo.rpc.cli.common.tables import Table
     from quorepo.rpc.client.observation_types import Activity, RunningRequest, Usage
 
 _MEASURES: dict[str, Callable[[Usage], float]] = {
@@ -72,7 +71,7 @@ def command(
             _watch(measure, interval_s, settings)
     else:
         activity = _ask(measure, settings)
-        emit(dataclasses.asdict(activity), settings.output, lambda: draw(_tables(activity)))
+        emit(dataclasses.asdict(activity), settings.output, lambda: draw(*_tables(activity)))
         for warning in _warnings(activity):
             note(warning)
 
@@ -119,9 +118,9 @@ def _watch(measure: str, interval_s: float, settings: Settings) -> None:
             except Failure as failure:
                 if failure.exit_code != EXIT_UNAVAILABLE:
                     raise
-                lines, tables = [f"{failure.message}; retrying"], ""
+                lines, tables = [f"{failure.message}; retrying"], []
             lines.insert(0, "Ctrl-C quits; quorepo top --cancel ID cancels a request")
-            live.update(Group(Text(visible("\n".join(lines))), tables), refresh=True)
+            live.update(Group(Text(visible("\n".join(lines))), *tables), refresh=True)
             pause.wait(interval_s)
 
 
@@ -133,9 +132,7 @@ def _cut(activity: Activity, rows: int) -> Activity:
     return dataclasses.replace(activity, requests=requests, repositories=repositories, users=users)
 
 
-def _tables(activity: Activity) -> RenderableType:
-    from rich.console import Group
-
+def _tables(activity: Activity) -> list[Table]:
     running, shown = sum(node.requests for node in activity.nodes), len(activity.requests)
     title = f"Running requests: {running}" + (f", {shown} shown" if shown < running else "")
     columns = ("id", "user", "repository", "action", "via", "phase", "age", "cpu", "bytes")
@@ -153,7 +150,7 @@ def _tables(activity: Activity) -> RenderableType:
         ]
         title = f"Busiest by {kind}, last {activity.window_s // 60} minutes"
         tables.append(table(title, (kind, "requests", "cpu", "received", "sent"), cells))
-    return Group(*tables)
+    return tables
 
 
 def _row(request: RunningRequest) -> tuple[str, ...]:

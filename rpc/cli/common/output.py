@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import os
 import re
 import sys
 import textwrap
@@ -20,8 +21,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.common.tables import Table, is_plain
+
 if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
+    from rich.console import Console
 
 _TITLE_WIDTH = 80
 _PIPE_WIDTH = 400  # a table that is read by a program or a log is not folded at 80 columns
@@ -128,33 +131,42 @@ def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[obje
     draw(table(title, columns, rows))
 
 
-def draw(made: RenderableType) -> None:
-    """Prints what rich made, without the blanks that it puts at the ends of lines."""
-    out = console()
-    with out.capture() as drawn:
-        out.print(made)
-    for line in drawn.get().splitlines():
-        click.echo(line.rstrip(), color=True)  # rich has decided on colours
-
-
-def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> RenderableType:
-    """Builds the table of `print_table`, to print with `console` later."""
-    from rich.box import SIMPLE_HEAD
-    from rich.console import Group
-    from rich.table import Table
-    from rich.text import Text
-
-    made = Table(box=SIMPLE_HEAD, pad_edge=False)
-    for position, column in enumerate(columns):
-        numbers = any(isinstance(row[position], int) for row in rows)
-        made.add_column(column, justify="right" if numbers else "left", overflow="fold")
-    for row in rows:
-        made.add_row(*(Text(visible(str(cell))) for cell in row))  # Text: names are no markup
+def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Table:
+    """Builds the table of `print_table`, to print with `draw` or `console` later."""
     # rich would fold a title to the width of its table, even in the middle of a cluster's id.
-    lines = textwrap.wrap(
+    titles = textwrap.wrap(
         visible(title), _TITLE_WIDTH, break_long_words=False, break_on_hyphens=False
     )
-    return Group(*(Text(line, style="table.title") for line in lines), made)
+    numeric = [any(isinstance(row[at], int) for row in rows) for at in range(len(columns))]
+    return Table(titles, columns, numeric, [[visible(str(cell)) for cell in row] for row in rows])
+
+
+def draw(*parts: Table | str) -> None:
+    """Prints tables and texts for people, folded to the width of the terminal."""
+    width, has_styles = _PIPE_WIDTH, False
+    if sys.stdout.isatty():
+        import shutil
+
+        width = shutil.get_terminal_size().columns
+        has_styles = os.environ.get("TERM") != "dumb" and not os.environ.get("NO_COLOR")
+
+    for part in parts:
+        if isinstance(part, str):
+            lines = visible(part).split("\n")
+            plain = lines if all(is_plain(line, width) for line in lines) else None
+        else:
+            plain = part.plain_lines(width, has_styles=has_styles) if _prints_utf8() else None
+        lines = _laid_out_by_rich(part) if plain is None else plain
+        click.echo("\n".join(line.rstrip() for line in lines), color=True)
+
+
+def _laid_out_by_rich(part: Table | str) -> list[str]:
+    from rich.text import Text
+
+    out = console()
+    with out.capture() as drawn:
+        out.print(Text(visible(part)) if isinstance(part, str) else part)
+    return drawn.get().splitlines()
 
 
 def moment(value: datetime) -> str:

@@ -28,8 +28,8 @@ NEEDED = {
     "core_main": CONFIGURATION | {"grpc", "prometheus_client", "pysyncobj"},
     "edge_main": CONFIGURATION | {"grpc", "prometheus_client", "aiohttp", "jwt"},
     "storage.worker": set(),
-    "repo list": {"click", "grpc", "rich"},
-    "quorepo status": {"click", "grpc", "rich"},
+    "repo list": {"click", "grpc"},
+    "quorepo status": {"click", "grpc"},
 }
 
 

@@ -95,7 +95,7 @@ def test_status_omits_empty_queues_only_on_a_terminal(run, monkeypatch, work, ou
 
     assert "imports run" in " ".join(run("status", "-o", output).stdout.split())
 
-    monkeypatch.setattr("rich.console.Console.is_terminal", True)
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
     shown = " ".join(run("status", "-o", output).stdout.split())
     assert f"0 of 2 workers busy{ending} Backup:" in shown
 
