@@ -5,6 +5,7 @@ from quorepo.rpc.client import (
     audit_types,
     backup_types,
     cluster_types,
+    content_types,
     lfs_types,
     literals,
     mirror_types,
@@ -19,6 +20,7 @@ from quorepo.rpc.client.access_types import *  # noqa: F403
 from quorepo.rpc.client.audit_types import *  # noqa: F403
 from quorepo.rpc.client.backup_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
+from quorepo.rpc.client.content_types import *  # noqa: F403
 from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.mirror_types import *  # noqa: F403
@@ -31,6 +33,7 @@ from quorepo.rpc.client.webhook_types import *  # noqa: F403
 
 __all__ = [
     *types.__all__,
+    *content_types.__all__,
     *access_types.__all__,
     *webhook_types.__all__,
     *audit_types.__all__,

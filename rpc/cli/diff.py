@@ -47,7 +47,7 @@ def command(
       quorepo diff team/app main topic --merge-base --name-status
     """
     from quorepo.errors import LimitExceeded
-    from quorepo.types import DiffOptions
+    from quorepo.rpc.client.content_types import DiffOptions
 
     as_patch = settings.output == "table" and not name_status
     options = DiffOptions(apply_attributes=apply_attributes)

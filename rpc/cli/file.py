@@ -51,7 +51,7 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
       quorepo file get team/app README.md
       quorepo file get team/app src/main.py --revision v1 | less
     """
-    from quorepo.rpc.client.codecs import blob_oid
+    from quorepo.rpc.client.content_codecs import blob_oid
 
     with api_client(settings) as client:
         if lfs and settings.output == "table":  # the file may not fit into memory
@@ -114,7 +114,7 @@ def put(
     Example:
       quorepo file put team/app README.md ./README.md --author "Ada <ada@example.org>"
     """
-    from quorepo.types import FileAction
+    from quorepo.rpc.client.types import FileAction
 
     if executable and mode not in (None, "executable"):
         raise click.UsageError(f"--executable contradicts --mode {mode}")

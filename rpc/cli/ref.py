@@ -115,7 +115,7 @@ def update(
       quorepo ref update team/app refs/heads/stable 1d5e9… --expect 0b82c…
       quorepo ref update team/app refs/tags/v1 1d5e9… --create
     """
-    from quorepo.types import RefUpdate
+    from quorepo.rpc.client.types import RefUpdate
 
     if [expect is not None, create, force].count(True) != 1:
         raise click.UsageError("one of --expect OID, --create and --force is needed")

@@ -116,8 +116,8 @@ def add(
       quorepo user add alice --save-token alice.token --exist-ok
       quorepo user add backup --role read --ttl never -o json
     """
+    from quorepo.rpc.client.access_types import User
     from quorepo.rpc.client.codecs import request_uuid
-    from quorepo.types import User
 
     if file is not None and file.name in ("", "-"):
         raise click.UsageError("--save-token needs the name of a file; nothing was tried")
@@ -592,7 +592,7 @@ def add_key(
       quorepo user key add alice exported-with-gpg-armor.asc
     """
     from quorepo.errors import AlreadyExists
-    from quorepo.types import Credential
+    from quorepo.rpc.client.access_types import Credential
 
     content = read_key(file)
     # Only the node can tell an OpenPGP key's duplicate from an update; its refusal names the key.

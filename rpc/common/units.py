@@ -6,7 +6,6 @@ Owns the units and the words of a refusal. Must not know an option or a key.
 from __future__ import annotations
 
 import re
-from decimal import Decimal
 
 DAY_S = 86_400
 _SECONDS = {
@@ -91,6 +90,8 @@ def parse_bytes(text: str) -> int:
     Raises:
         ValueError: the message says how to write it.
     """
+    from decimal import Decimal  # here, because every command imports this module
+
     grouped = r"[1-9][0-9]{0,2}(?:,[0-9]{3}){1,6}(?:\.[0-9]{1,20})?"
     found = re.fullmatch(rf"\+?({grouped}|{_NUMBER})\s*([A-Za-z]*)", text.strip())
     number, factor = (found[1], _BYTES.get(found[2].lower())) if found else ("", None)

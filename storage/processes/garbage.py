@@ -8,7 +8,6 @@ them several times at the exit. With all of quorepo imported, a full scan stops 
 from __future__ import annotations
 
 import atexit
-import ctypes
 import gc
 import time
 
@@ -32,6 +31,8 @@ def freeze_imports() -> None:
 
 def release_memory() -> None:
     """Frees all cycles, and returns free heap to the system."""
+    import ctypes  # here, because every command imports this module
+
     gc.collect()
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # only glibc has it, and needs it
         trim(ctypes.c_size_t(0))

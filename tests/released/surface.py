@@ -93,7 +93,8 @@ def taken_by(client: Any) -> str:
     """The types of all parameters of its methods, as they are written."""
     return " ".join(
         str(parameter.annotation)
-        for service in vars(client).values()
+        for part, service in inspect.getmembers(client)
+        if not part.startswith("__")
         for _name, method in inspect.getmembers(service, inspect.ismethod)
         for parameter in inspect.signature(method).parameters.values()
     )

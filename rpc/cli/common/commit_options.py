@@ -52,7 +52,7 @@ def _parse_person(
     _context: click.Context, _parameter: click.Parameter, value: str | None
 ) -> Signature | None:
     """Parses an option's value of the form "Name <email>"."""
-    from quorepo.types import Signature
+    from quorepo.rpc.client.content_types import Signature
 
     if value is None:
         return None

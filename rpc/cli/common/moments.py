@@ -88,7 +88,7 @@ class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in o
         if self._or_all and text == "all":
             return None
         if self._or_revision and (at := re.fullmatch(r"before:([0-9]{1,18})\.([0-9]{1,18})", text)):
-            from quorepo.types import Revision
+            from quorepo.rpc.client.types import Revision
 
             return Revision(int(at[1]), int(at[2]))
         try:

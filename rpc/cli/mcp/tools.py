@@ -16,7 +16,7 @@ from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
 from quorepo.rpc.cli.mcp.edits import Changes, Choices, new_contents
 from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
-from quorepo.rpc.client.codecs import blob_oid
+from quorepo.rpc.client.content_codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
 from quorepo.rpc.client.synchronous.listing import Listing
 from quorepo.types import (

@@ -325,7 +325,8 @@ def info(path: str, settings: Settings) -> None:
     """
     with api_client(settings) as client:
         repository = client.repositories.get(path)
-        size = client.repositories.size(path)
+        has_sizes = repository.lfs_file_count is not None  # nodes of 0.14.0 send none
+        size = repository if has_sizes else client.repositories.size(path)
 
     document = _document(repository)
     document.update(
@@ -581,7 +582,7 @@ def fork(
       quorepo repo fork team/app vendor/app --only main --only 'v1.*' --separate
       quorepo repo fork team/app agents/task-7 --mint write --as agent-7 --expires-in 2h -o json
     """
-    from quorepo.types import Repository
+    from quorepo.rpc.client.types import Repository
 
     options: dict[str, Any] = {
         "only": only or None,

@@ -2,49 +2,89 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Iterable, Sequence
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from google.protobuf.message import Message
 
-from quorepo.rpc.client.asynchronous.access import Access
-from quorepo.rpc.client.asynchronous.audit import Audit
-from quorepo.rpc.client.asynchronous.backup import Backup
-from quorepo.rpc.client.asynchronous.blobs import Blobs
-from quorepo.rpc.client.asynchronous.callbacks import Callbacks
 from quorepo.rpc.client.asynchronous.calls import Calls
-from quorepo.rpc.client.asynchronous.cluster import Cluster
-from quorepo.rpc.client.asynchronous.commits import Commits
-from quorepo.rpc.client.asynchronous.diffs import Diffs
-from quorepo.rpc.client.asynchronous.events import Events
-from quorepo.rpc.client.asynchronous.imports import Imports
-from quorepo.rpc.client.asynchronous.lfs import Lfs
-from quorepo.rpc.client.asynchronous.mirrors import Mirrors
-from quorepo.rpc.client.asynchronous.observation import Observation
-from quorepo.rpc.client.asynchronous.operations import Operations
-from quorepo.rpc.client.asynchronous.refs import Refs
-from quorepo.rpc.client.asynchronous.repositories import Repositories
-from quorepo.rpc.client.asynchronous.rules import Rules
-from quorepo.rpc.client.asynchronous.tags import Tags
-from quorepo.rpc.client.asynchronous.tier import Tier
-from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
-from quorepo.rpc.client.asynchronous.users import Users
-from quorepo.rpc.client.asynchronous.webhooks import Webhooks
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import ClientOptions, make_options
 from quorepo.rpc.client.session import Session
 
+if TYPE_CHECKING:
+    from quorepo.rpc.client.asynchronous.access import Access
+    from quorepo.rpc.client.asynchronous.audit import Audit
+    from quorepo.rpc.client.asynchronous.backup import Backup
+    from quorepo.rpc.client.asynchronous.blobs import Blobs
+    from quorepo.rpc.client.asynchronous.callbacks import Callbacks
+    from quorepo.rpc.client.asynchronous.cluster import Cluster
+    from quorepo.rpc.client.asynchronous.commits import Commits
+    from quorepo.rpc.client.asynchronous.diffs import Diffs
+    from quorepo.rpc.client.asynchronous.events import Events
+    from quorepo.rpc.client.asynchronous.imports import Imports
+    from quorepo.rpc.client.asynchronous.lfs import Lfs
+    from quorepo.rpc.client.asynchronous.mirrors import Mirrors
+    from quorepo.rpc.client.asynchronous.observation import Observation
+    from quorepo.rpc.client.asynchronous.operations import Operations
+    from quorepo.rpc.client.asynchronous.refs import Refs
+    from quorepo.rpc.client.asynchronous.repositories import Repositories
+    from quorepo.rpc.client.asynchronous.rules import Rules
+    from quorepo.rpc.client.asynchronous.tags import Tags
+    from quorepo.rpc.client.asynchronous.tier import Tier
+    from quorepo.rpc.client.asynchronous.transfers import Transfers
+    from quorepo.rpc.client.asynchronous.users import Users
+    from quorepo.rpc.client.asynchronous.webhooks import Webhooks
+
+
+class _Group:
+    """A group of calls, such as `client.refs`, which is imported at its first use.
+
+    Importing all groups would take a short script longer than importing gRPC.
+    """
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, client: Client | None, owner: type) -> Any:
+        if client is None:
+            return self
+        module = importlib.import_module(f"{__package__}.{self._name}")
+        group = getattr(module, self._name.capitalize())(client._calls)
+        return vars(client).setdefault(self._name, group)
+
+
+_group: Any = _Group  # type checkers go by each attribute's annotation
+
 
 class Client:
-    """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.
+    """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md."""
 
-    Attributes:
-        repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
-        events, users, access, rules, callbacks, audit, backup, tier, cluster, observation: the
-            calls.
-    """
+    repositories: Repositories = _group()
+    refs: Refs = _group()
+    commits: Commits = _group()
+    tags: Tags = _group()
+    blobs: Blobs = _group()
+    lfs: Lfs = _group()
+    diffs: Diffs = _group()
+    operations: Operations = _group()
+    imports: Imports = _group()
+    transfers: Transfers = _group()
+    events: Events = _group()
+    rules: Rules = _group()
+    users: Users = _group()
+    callbacks: Callbacks = _group()
+    mirrors: Mirrors = _group()
+    webhooks: Webhooks = _group()
+    access: Access = _group()
+    audit: Audit = _group()
+    backup: Backup = _group()
+    tier: Tier = _group()
+    cluster: Cluster = _group()
+    observation: Observation = _group()
 
     def __init__(
         self,
@@ -92,29 +132,7 @@ class Client:
     def _wire(self, options: ClientOptions) -> None:
         session = Session(options.consistency)
         self._transport = Transport(options, session)
-        self._calls = calls = Calls(self._transport, session)
-        self.repositories = Repositories(calls)
-        self.refs = Refs(calls)
-        self.commits = Commits(calls)
-        self.tags = Tags(calls)
-        self.blobs = Blobs(calls)
-        self.lfs = Lfs(calls)
-        self.diffs = Diffs(calls)
-        self.operations = Operations(calls)
-        self.imports = Imports(calls)
-        self.transfers = Transfers(calls)
-        self.events = Events(calls)
-        self.rules = Rules(calls)
-        self.users = Users(calls)
-        self.callbacks = Callbacks(calls)
-        self.mirrors = Mirrors(calls)
-        self.webhooks = Webhooks(calls)
-        self.access = Access(calls)
-        self.audit = Audit(calls)
-        self.backup = Backup(calls)
-        self.tier = Tier(calls)
-        self.cluster = Cluster(calls)
-        self.observation = Observation(calls)
+        self._calls = Calls(self._transport, session)
 
     def call(
         self,

@@ -7,14 +7,12 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from quorepo.rpc.client import codecs
+from quorepo.rpc.client import codecs, content_codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import choice
-from quorepo.rpc.client.errors import CutStream
-from quorepo.rpc.client.literals import CommitOrder, Consistency
-from quorepo.rpc.client.types import (
+from quorepo.rpc.client.content_types import (
     BlameHunk,
     Commit,
     CommitStats,
@@ -24,6 +22,8 @@ from quorepo.rpc.client.types import (
     SignedBytes,
     TreeEntry,
 )
+from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import CommitOrder, Consistency
 from quorepo.v1 import commit_pb2 as pb
 
 _ORDERS = {"date": pb.COMMIT_ORDER_DATE, "topological": pb.COMMIT_ORDER_TOPOLOGICAL}
@@ -52,7 +52,7 @@ class Commits:
         """
         request = pb.GetCommitRequest(repository=repository, commit=codecs.to_bytes(commit))
         answer: pb.GetCommitResponse = await self._calls.unary(request, consistency=consistency)
-        return codecs.commit(answer.commit)
+        return content_codecs.commit(answer.commit)
 
     async def signed_bytes(
         self,
@@ -124,7 +124,7 @@ class Commits:
                 parents_max=parents_max,
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.commit, answer.commits),
+            lambda answer: map(content_codecs.commit, answer.commits),
             consistency,
         )
         return Listing(call)
@@ -203,7 +203,7 @@ class Commits:
         answer: pb.GetLastCommitForPathResponse = await self._calls.unary(
             request, consistency=consistency
         )
-        return codecs.commit(answer.commit) if answer.HasField("commit") else None
+        return content_codecs.commit(answer.commit) if answer.HasField("commit") else None
 
     async def stats(
         self,
@@ -233,7 +233,7 @@ class Commits:
         answer: pb.CheckObjectsExistResponse = await self._calls.unary(
             request, consistency=consistency
         )
-        return tuple(codecs.found_object(found) for found in answer.objects)
+        return tuple(content_codecs.found_object(found) for found in answer.objects)
 
     async def is_ancestor(
         self,
@@ -282,7 +282,7 @@ class Commits:
                 with_last_commit=with_last_commit,
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.tree_entry, answer.entries),
+            lambda answer: map(content_codecs.tree_entry, answer.entries),
             consistency,
         )
         return Listing(call)
@@ -304,7 +304,7 @@ class Commits:
             repository=repository, commit=codecs.to_bytes(commit), path=codecs.to_bytes(path)
         )
         answer: pb.GetTreeEntryResponse = await self._calls.unary(request, consistency=consistency)
-        return codecs.tree_entry(answer.entry)
+        return content_codecs.tree_entry(answer.entry)
 
     def files(
         self,
@@ -399,8 +399,8 @@ class Commits:
                     f"{hunk.original_first_line}\n".encode()
                 )
                 if hunk.HasField("commit"):
-                    commits[hunk.commit_oid] = codecs.commit(hunk.commit)
-                yield codecs.blame_hunk(hunk, commits[hunk.commit_oid])
+                    commits[hunk.commit_oid] = content_codecs.commit(hunk.commit)
+                yield content_codecs.blame_hunk(hunk, commits[hunk.commit_oid])
             if part == "trailer":
                 expected_digest = message.trailer.sha256
             elif part == "group" and message.group.HasField("trailer"):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorepo.rpc.client import codecs
+from quorepo.rpc.client import codecs, content_codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
+from quorepo.rpc.client.content_types import SignedBytes, Tag
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.types import SignedBytes, Tag
 from quorepo.v1 import commit_pb2 as pb
 
 
@@ -29,7 +29,7 @@ class Tags:
         """
         request = pb.GetTagRequest(repository=repository, tag=codecs.to_bytes(tag))
         answer: pb.GetTagResponse = await self._calls.unary(request, consistency=consistency)
-        return codecs.tag(answer.tag)
+        return content_codecs.tag(answer.tag)
 
     async def signed_bytes(
         self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None

@@ -24,13 +24,13 @@ from quorepo.rpc.client.access_types import (
     Caller,
     Grant,
     Issuer,
-    MintedToken,
 )
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role, TokenOperation
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.types import MintedToken
 from quorepo.v1 import access_pb2 as pb
 
 

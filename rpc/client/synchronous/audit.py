@@ -9,6 +9,7 @@ from typing import cast
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, AuditRecord, AuditRef
+from quorepo.rpc.client.by_name import utc_time
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.v1 import audit_pb2 as pb
@@ -70,7 +71,7 @@ class Audit:
 
 def _record(message: pb.AuditRecord) -> AuditRecord:
     return AuditRecord(
-        time=message.time.ToDatetime(UTC),
+        time=utc_time(message.time),
         kind=_WORDS[message.kind],
         user=message.user,
         user_label=message.user_label,

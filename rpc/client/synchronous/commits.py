@@ -8,14 +8,10 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
-from quorepo.rpc.client import codecs
+from quorepo.rpc.client import codecs, content_codecs
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import choice
-from quorepo.rpc.client.errors import CutStream
-from quorepo.rpc.client.literals import CommitOrder, Consistency
-from quorepo.rpc.client.synchronous.calls import Calls
-from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.types import (
+from quorepo.rpc.client.content_types import (
     BlameHunk,
     Commit,
     CommitStats,
@@ -25,6 +21,10 @@ from quorepo.rpc.client.types import (
     SignedBytes,
     TreeEntry,
 )
+from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import CommitOrder, Consistency
+from quorepo.rpc.client.synchronous.calls import Calls
+from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.v1 import commit_pb2 as pb
 
 _ORDERS = {"date": pb.COMMIT_ORDER_DATE, "topological": pb.COMMIT_ORDER_TOPOLOGICAL}
@@ -53,7 +53,7 @@ class Commits:
         """
         request = pb.GetCommitRequest(repository=repository, commit=codecs.to_bytes(commit))
         answer: pb.GetCommitResponse = self._calls.unary(request, consistency=consistency)
-        return codecs.commit(answer.commit)
+        return content_codecs.commit(answer.commit)
 
     def signed_bytes(
         self,
@@ -123,7 +123,7 @@ class Commits:
                 parents_max=parents_max,
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.commit, answer.commits),
+            lambda answer: map(content_codecs.commit, answer.commits),
             consistency,
         )
         return Listing(call)
@@ -202,7 +202,7 @@ class Commits:
         answer: pb.GetLastCommitForPathResponse = self._calls.unary(
             request, consistency=consistency
         )
-        return codecs.commit(answer.commit) if answer.HasField("commit") else None
+        return content_codecs.commit(answer.commit) if answer.HasField("commit") else None
 
     def stats(
         self,
@@ -228,7 +228,7 @@ class Commits:
             repository=repository, revisions=[codecs.to_bytes(revision) for revision in revisions]
         )
         answer: pb.CheckObjectsExistResponse = self._calls.unary(request, consistency=consistency)
-        return tuple(codecs.found_object(found) for found in answer.objects)
+        return tuple(content_codecs.found_object(found) for found in answer.objects)
 
     def is_ancestor(
         self,
@@ -277,7 +277,7 @@ class Commits:
                 with_last_commit=with_last_commit,
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.tree_entry, answer.entries),
+            lambda answer: map(content_codecs.tree_entry, answer.entries),
             consistency,
         )
         return Listing(call)
@@ -299,7 +299,7 @@ class Commits:
             repository=repository, commit=codecs.to_bytes(commit), path=codecs.to_bytes(path)
         )
         answer: pb.GetTreeEntryResponse = self._calls.unary(request, consistency=consistency)
-        return codecs.tree_entry(answer.entry)
+        return content_codecs.tree_entry(answer.entry)
 
     def files(
         self,
@@ -394,8 +394,8 @@ class Commits:
                     f"{hunk.original_first_line}\n".encode()
                 )
                 if hunk.HasField("commit"):
-                    commits[hunk.commit_oid] = codecs.commit(hunk.commit)
-                yield codecs.blame_hunk(hunk, commits[hunk.commit_oid])
+                    commits[hunk.commit_oid] = content_codecs.commit(hunk.commit)
+                yield content_codecs.blame_hunk(hunk, commits[hunk.commit_oid])
             if part == "trailer":
                 expected_digest = message.trailer.sha256
             elif part == "group" and message.group.HasField("trailer"):

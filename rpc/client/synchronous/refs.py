@@ -4,9 +4,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.by_name import utc_time
 from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import OutcomeUnknown, from_status
 from quorepo.rpc.client.literals import Consistency, RefOrder
@@ -340,7 +341,7 @@ class Refs:
 
 
 def _log_entry(entry: pb.RefLogEntry) -> RefLogEntry:
-    revision, time = codecs.revision(entry.revision), entry.time.ToDatetime(UTC)
+    revision, time = codecs.revision(entry.revision), utc_time(entry.time)
     forced = entry.forced if entry.HasField("forced") else None
     return RefLogEntry(
         entry.name,

@@ -65,7 +65,8 @@ def listing(client: Any, name: str) -> Any:
 def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
     paged = {
         f"{part}.{name}"
-        for part, service in vars(client).items()
+        for part, service in inspect.getmembers(client)
+        if not part.startswith("_")
         for name, method in inspect.getmembers(service, inspect.ismethod)
         if "page_size" in inspect.signature(method).parameters
     }
@@ -129,7 +130,8 @@ def test_pages_keep_their_size_and_tell_of_a_cut(tmp_path: Path) -> None:
     ):
         client.repositories.create(PATH, default_branch="main")
         commit(client, PATH, 220)
-        assert [len(page.items) for page in client.commits.tree(PATH).pages()] == [100, 100, 20]
+        pages = client.commits.tree(PATH, page_size=100).pages()
+        assert [len(page.items) for page in pages] == [100, 100, 20]
         changes = client.diffs.changes(PATH, "", "main", page_size=1000)
         assert next(changes.pages()).truncated_by == "api.diff_files_max"
         for whole in (changes, changes.pages()):

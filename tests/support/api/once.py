@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 import quorepo
-from quorepo.rpc.client.codecs import signature_message
+from quorepo.rpc.client.content_codecs import signature_message
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 from quorepo.v1 import (

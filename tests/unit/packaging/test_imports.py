@@ -70,6 +70,21 @@ assert not heavy, heavy
     assert result.returncode == 0, result.stderr
 
 
+def test_a_listing_of_repositories_imports_no_other_group_of_calls(tmp_path: Path) -> None:
+    code = """
+import sys
+import quorepo
+from quorepo.rpc.cli.repo.command import print_table
+quorepo.Client("127.0.0.1:1", token="token").repositories.list()
+print_table("title", ["path"], [["app"]])
+types = {name.rpartition(".")[2] for name in sys.modules if name.endswith("_types")}
+heavy = types & {"access_types", "cluster_types", "content_types"} | {"rich"} & set(sys.modules)
+assert not heavy, heavy
+"""
+    result = run_elsewhere(tmp_path, code)
+    assert result.returncode == 0, result.stderr
+
+
 def test_every_folder_has_its_place_in_the_order_of_imports() -> None:
     """import-linter misses a folder without `__init__.py`, and the first folder inside another."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import cProfile
 import dataclasses
-import importlib
+import pickle
 import typing
+from datetime import UTC, timedelta, timezone
 from typing import Any
 
 import pytest
@@ -12,9 +14,10 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
 from quorepo import errors, types
-from quorepo.rpc.client import access_types, cluster_types, codecs
-from quorepo.rpc.client.by_name import taken
-from quorepo.v1 import cluster_pb2
+from quorepo.rpc.client import access_types, cluster_types, codecs, content_codecs
+from quorepo.rpc.client.by_name import taken, utc_time
+from quorepo.rpc.common.methods import all_services
+from quorepo.v1 import cluster_pb2, commit_pb2
 
 CLASSES = {
     name: kind
@@ -111,7 +114,7 @@ for _name in (
 ):
     TOLD_AS.setdefault(_name, {})["revision"] = None
 OF_ANOTHER_MESSAGE = {
-    "Repository": "warnings http_url ssh_url",
+    "Repository": "warnings http_url ssh_url lfs_file_count",
     "Erasure": "change",
     "Event": "cursor",
     "MergeCheck": "conflict_paths",
@@ -121,7 +124,7 @@ OF_ANOTHER_MESSAGE = {
 
 
 def messages(name: str) -> list[Any]:
-    importlib.import_module("quorepo.rpc.client.synchronous.client")  # fills the pool
+    all_services()  # fills the pool
     find = descriptor_pool.Default().FindMessageTypeByName
     return [find(f"quorepo.v1.{one}") for one in MESSAGES.get(name, name).split()]
 
@@ -156,12 +159,13 @@ def filled(descriptor: Any) -> Any:
 # Of the classes with defaults, where a field that the codec forgets is no error.
 CODECS = {
     "BlobInfo": lambda message: taken(types.BlobInfo, message),
-    "Commit": codecs.commit,
+    "Commit": content_codecs.commit,
     "Event": lambda message: codecs.event(b"cursor", message),
-    "FileChange": codecs.file_change,
+    "FileChange": content_codecs.file_change,
     "MergeCheck": codecs.merge_check,
+    "MintedToken": lambda message: taken(types.MintedToken, message),
     "Ref": codecs.ref,
-    "TreeEntry": codecs.tree_entry,
+    "TreeEntry": content_codecs.tree_entry,
 }
 
 
@@ -170,6 +174,39 @@ def test_every_field_is_taken_from_the_message(name: str) -> None:
     message = filled(messages(name)[0])
     made = CODECS[name](message) if name in CODECS else taken(CLASSES[name], message)
     assert [field for field, value in dataclasses.asdict(made).items() if not value] == []
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_a_converted_result_behaves_like_a_constructed_one(name: str) -> None:
+    made = CODECS[name](filled(messages(name)[0]))
+    constructed = dataclasses.replace(made)
+    assert type(made) is CLASSES[name]
+    assert (made, hash(made), repr(made)) == (constructed, hash(constructed), repr(constructed))
+    assert pickle.loads(pickle.dumps(made)) == made
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        setattr(made, dataclasses.fields(made)[0].name, None)
+
+
+@pytest.mark.parametrize("offset_minutes", [0, 330, -720, 1439])
+@pytest.mark.parametrize("seconds", [0, -1, 1_700_000_000, 250_000_000_000])
+def test_times_are_those_of_protobuf(seconds: int, offset_minutes: int) -> None:
+    message = commit_pb2.Commit(committer={"time": {"seconds": seconds}})
+    message.author.time.seconds, message.author.utc_offset_minutes = seconds, offset_minutes
+    commit, time = content_codecs.commit(message), message.author.time
+    zone = timezone(timedelta(minutes=offset_minutes))
+    assert commit.author.time.isoformat() == time.ToDatetime(zone).isoformat()
+    assert commit.committer.time.isoformat() == time.ToDatetime(UTC).isoformat()
+    time.nanos = 999_999_999
+    assert utc_time(time) == time.ToDatetime(UTC)
+
+
+def test_a_commit_is_converted_with_few_calls() -> None:
+    message = filled(commit_pb2.Commit.DESCRIPTOR)
+    message.committer.name = b"another"
+    content_codecs.commit(message)
+    with cProfile.Profile() as profile:
+        content_codecs.commit(message)
+    assert sum(entry.callcount for entry in profile.getstats()) <= 12
 
 
 @pytest.mark.parametrize("age", [None, 0])
@@ -185,4 +222,4 @@ def test_equality_ignores_only_what_depends_on_the_call_or_its_node():
         for field in dataclasses.fields(kind)
         if not field.compare
     }
-    assert ignored == {"Repository.warnings", "Repository.http_url", "Repository.ssh_url"}
+    assert ignored == {f"Repository.{name}" for name in OF_ANOTHER_MESSAGE["Repository"].split()}

@@ -68,11 +68,14 @@ class QueryCalls:
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
         [found] = await self._described([repository_message(view)])
+        totals = partial(lfs_totals, repository_id=view.repository_id)
+        lfs = await self._reads.states.quickly(view.group, totals)
         return repository_pb2.GetRepositoryResponse(
             repository=found,
             revision=revision_message(view),
             http_url=self._advertise.clone_url(view.path),
             ssh_url=self._advertise.ssh_url(view.path),
+            lfs_file_count=lfs.files,
         )
 
     async def ListRepositories(
