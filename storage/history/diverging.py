@@ -9,10 +9,10 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Container, Iterable, Mapping
 
-from quorepo.storage.git.tables.pack_changes import PackChanges
+from quorepo.storage.git.tables.pack_changes import PackChanges, closed_pack_with
 from quorepo.storage.history.first_parents import FirstParents
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.ranked_walks import closed_pack_with, commits_until_check
+from quorepo.storage.history.ranked_walks import commits_until_check
 from quorepo.storage.packs.packfile import PackFile
 
 # Sides, which combine by `|`. A common commit is stale if another common commit reaches it.
@@ -102,7 +102,7 @@ class _Walk:
         until_check = commits_until_check(history, len(frontier.sides))
         while frontier.wanted_count:
             if not until_check:
-                if closed := closed_pack_with(history, frontier.sides):
+                if closed := closed_pack_with(history.objects, frontier.sides):
                     self._finish_by_ranks(*closed, frontier.sides)
                     break
                 until_check = commits_until_check(history, len(frontier.sides))

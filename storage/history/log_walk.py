@@ -15,14 +15,13 @@ from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
+from quorepo.storage.git.tables.pack_changes import NOTHING, closed_pack_with, path_hash
 from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.diverging import count_between
 from quorepo.storage.history.first_parents import FirstParents, line_with, lines_of
 from quorepo.storage.history.history_source import History, is_folder, is_gitlink
 from quorepo.storage.history.letter_case import find_in_any_case
 from quorepo.storage.history.ranked_walks import (
-    closed_pack_with,
     commits_until_check,
     count_reached,
     ranks_by_date,
@@ -83,11 +82,11 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     if not at_most and query == LogQuery(query.tips, query.exclusions):
         if query.exclusions:
             return count_between(history, query.tips, query.exclusions)
-        if closed := closed_pack_with(history, ()):
+        if closed := closed_pack_with(history.objects, ()):
             return count_reached(history, closed[1], query.tips)
 
     is_of_one_path = not at_most and query == LogQuery(query.tips, paths=query.paths[:1])
-    if is_of_one_path and query.paths and (closed := closed_pack_with(history, ())):
+    if is_of_one_path and query.paths and (closed := closed_pack_with(history.objects, ())):
         changes = closed[1].ranks_with(path_hash(query.paths[0]))
         history.check_budget(_STEPS_PER_CHANGE for _ in changes)
 
@@ -160,7 +159,7 @@ class _Walk:
                 return
 
             if may_use_ranks and len(queued) - len(queue) >= next_check:
-                if closed := closed_pack_with(self._history, (oid for _, _, oid in queue)):
+                if closed := closed_pack_with(self._history.objects, (oid for _, _, oid in queue)):
                     waiting = [oid for _, _, oid in sorted(queue)]
                     yield from self._by_ranks(FirstParents(self._history, *closed), waiting, queued)
                     return

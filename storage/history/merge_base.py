@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from quorepo.storage.git.tables.pack_changes import closed_pack_with
 from quorepo.storage.history.diverging import best_common
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.ranked_walks import closed_pack_with, reaching
+from quorepo.storage.history.ranked_walks import reaching
 
 
 def is_ancestor(history: History, ancestor: bytes, descendant: bytes) -> bool:
@@ -37,7 +38,7 @@ def containing(history: History, target: bytes, tips: Iterable[bytes]) -> set[by
     history.need_graph()
     commit = history.commit
     oldest = commit(target).generation
-    closed = closed_pack_with(history, [target])
+    closed = closed_pack_with(history.objects, [target])
     ranks: dict[bytes, int] = {}  # of the commits in the closed pack at which the walk ends
     reached: dict[bytes, int] = {}  # the generations of the others
     pending = list(dict.fromkeys(tips))

@@ -10,24 +10,12 @@ import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from quorepo.storage.git.tables.pack_changes import PackChanges, pack_changes
+from quorepo.storage.git.tables.pack_changes import PackChanges
 from quorepo.storage.history.first_parents import FirstParents
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.packfile import PackFile
 
 _COMMITS_PER_TABLE_CHECK = 128  # a shorter walk opens no table
 _MARKS_PER_STEP, _RANKS_PER_STEP = 64, 16  # of a budget
-
-
-def closed_pack_with(
-    history: History, commits: Iterable[bytes]
-) -> tuple[PackFile, PackChanges] | None:
-    """Returns the largest pack and its table, if it has these commits and all their ancestors."""
-    pack = max(history.objects.packs, key=lambda pack: pack.object_count, default=None)
-    if pack is None or any(pack.find(oid) is None for oid in commits):
-        return None
-    table = pack_changes(history.objects, pack)
-    return (pack, table) if table and table.is_closed else None
 
 
 def commits_until_check(history: History, queued: int) -> int:

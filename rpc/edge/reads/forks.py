@@ -58,7 +58,7 @@ class _Fork:
 
     def growth(self) -> int:
         """Returns how many ids the checks have added to the values of the refs."""
-        return len(self.reach.found) - len(self.values) + len(self.answers)
+        return self.reach.size() - len(self.values) + len(self.answers)
 
 
 class Forks:
@@ -123,7 +123,7 @@ class Forks:
         with self._lock:
             forks = self._forks
             if key not in forks:
-                trim(forks, self._ids_max, lambda one: len(one.reach.found) + len(one.answers))
+                trim(forks, self._ids_max, lambda one: one.reach.size() + len(one.answers))
                 forks[key] = _Fork()
             elif next(self._uses) % _USES_PER_TRIM == 0:  # walks and answers grow in place
                 own = forks.pop(key)

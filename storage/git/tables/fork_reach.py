@@ -11,6 +11,7 @@ import heapq
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import chain
 
 from cachetools import LRUCache
 from msgspec import Struct, field
@@ -19,12 +20,17 @@ from quorepo.storage.caches import trim
 from quorepo.storage.errors import CorruptPack, NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.git.tables.pack_changes import closed_pack_with
+from quorepo.storage.packs import read_budget
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
 from quorepo.storage.workers.jobs import JobContext
 
 _WALKS_CACHED_MAX = 64
 _OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each
+_MARKS_PER_OBJECT = 120  # take as much memory
+_STEPS_PER_MARKING = 128  # a shorter walk opens no table
+_MARKS_PER_STEP, _LOOKUPS_PER_STEP = 64, 8  # of a read budget
 
 # The incarnation, the prune epoch, the time since which ref values count, and the prefixes of the
 # refs that do not count.
@@ -45,6 +51,9 @@ class ReachabilityWalk:
 
     Each call of `has` resumes the walk. An instance is valid for one `RefValues.epoch`, and is not
     thread-safe.
+
+    A long walk to a commit of a closed pack takes a shortcut: by that pack's table, it marks the
+    ancestors of the queued commits. Marks only confirm a commit. Only the walk refuses one.
     """
 
     def __init__(self) -> None:
@@ -56,6 +65,13 @@ class ReachabilityWalk:
         # Pruned, or newer than the revision that was asked. Other packs may have them.
         self._absent: list[bytes] = []
         self._absent_from: list[bytes] = []  # digests
+        self._marks = bytearray()  # by rank in a closed pack: 1 for a commit that is reached
+        self._marked_pack = b""  # its digest
+        self._steps_until_marking = _STEPS_PER_MARKING
+
+    def size(self) -> int:
+        """Returns the walk's memory, as a number of found objects."""
+        return len(self.found) + len(self._marks) // _MARKS_PER_OBJECT
 
     def add(self, oids: Iterable[bytes]) -> None:
         """Marks these objects as reachable, and queues the new ones for the walk."""
@@ -78,9 +94,16 @@ class ReachabilityWalk:
         if (digests := [pack.digest for pack in reader.objects.packs]) != self._absent_from:
             self._unread += self._absent
             self._absent, self._absent_from = [], digests
+        if kind == COMMIT and self._marks:
+            self._add_if_marked(reader.objects, oid)
+
         while oid not in self.found:
-            if self._unread:
+            if kind == COMMIT and self._steps_until_marking <= 0:
+                self._mark(reader.objects, oid)
+                self._add_if_marked(reader.objects, oid)
+            elif self._unread:
                 spend()
+                self._steps_until_marking -= 1
                 following = self._read(reader, self._unread[-1])
                 self._unread.pop()
                 self.add(following)
@@ -92,6 +115,33 @@ class ReachabilityWalk:
             else:
                 return False
         return True
+
+    def _mark(self, objects: PackSet, oid: bytes) -> None:
+        """Marks what the queued commits reach in the closed pack, if that has the commit `oid`."""
+        read_budget.give_up()
+        # A longer queue takes longer to look up, so that is then done less often.
+        queued = len(self._unread) + len(self._commits)
+        self._steps_until_marking = max(_STEPS_PER_MARKING, queued, len(objects.packs))
+        if (closed := closed_pack_with(objects, [oid])) is None:
+            return
+
+        pack, table = closed
+        if pack.digest != self._marked_pack:
+            read_budget.spend(table.commit_count / _MARKS_PER_STEP)
+            self._marks = bytearray(table.commit_count)
+            self._marked_pack = pack.digest
+
+        read_budget.spend(queued / _LOOKUPS_PER_STEP)
+        parents = chain.from_iterable(parents for _, parents in self._commits)
+        table.mark_ancestors(self._marks, table.ranked(chain(self._unread, parents)))
+
+    def _add_if_marked(self, objects: PackSet, oid: bytes) -> None:
+        if (closed := closed_pack_with(objects, [oid])) is None:
+            return
+        pack, table = closed
+        rank = table.rank(oid)
+        if pack.digest == self._marked_pack and rank is not None and self._marks[rank]:
+            self.add([oid])
 
     def _read(self, reader: CommitReader, oid: bytes) -> list[bytes]:
         """Queues an object by its type. Returns the target of a tag."""
@@ -150,7 +200,7 @@ def walk_of_worker(context: JobContext, values: RefValues) -> ReachabilityWalk:
     """Returns the walk from `values`, as far as this worker's earlier jobs have taken it."""
     key = (context.repository.key, values.epoch)
     reach = _walks.pop(key, None) or ReachabilityWalk()
-    trim(_walks, _OBJECTS_CACHED_MAX, lambda walk: len(walk.found))
+    trim(_walks, _OBJECTS_CACHED_MAX, ReachabilityWalk.size)
     _walks[key] = reach
     reach.add(values.oids)
     return reach

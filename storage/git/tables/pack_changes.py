@@ -345,6 +345,17 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
     return changes
 
 
+def closed_pack_with(
+    objects: PackSet, commits: Iterable[bytes]
+) -> tuple[PackFile, PackChanges] | None:
+    """Returns the largest pack and its table, if it has these commits and all their ancestors."""
+    pack = max(objects.packs, key=lambda pack: pack.object_count, default=None)
+    if pack is None or any(pack.find(oid) is None for oid in commits):
+        return None
+    table = pack_changes(objects, pack)
+    return (pack, table) if table and table.is_closed else None
+
+
 def changes_checksum(head: bytes) -> tuple[int, bytes]:
     """Returns where the body of a table's file starts, and the SHA-256 that it must have."""
     return _HEADER.size, _HEADER.unpack_from(head)[2]

@@ -1,5 +1,6 @@
 """Walks that use tables of changes give git's answers on awkward histories, and do little work."""
 
+import contextlib
 import itertools
 import random
 import zlib
@@ -11,7 +12,8 @@ from support.repositories import stored_histories
 from support.repositories.packing import PackStore
 from support.repositories.thresholds import set_thresholds
 
-from quorepo.storage.git.tables import pack_changes, pack_changes_build
+from quorepo.storage.git.tables import fork_reach, pack_changes, pack_changes_build
+from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.history import (
     first_parents,
     folder_commits,
@@ -26,6 +28,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
+from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 FILES = ["top", "a/f", "a/g", "b/f", "b/g", "c/d/f", "c/d/g", "c/h"]
@@ -304,3 +307,76 @@ def test_last_commits_and_the_log_of_a_file_read_few_trees(long, is_folder):
         else:
             assert count_commits(history, LogQuery((tip,), paths=(b"d/busy",))) == 301
     assert read.call_count < 20
+
+
+def tagged(history, folder, targets):
+    """Returns the ids of new tags, and a pack with only them. The last tag names another one."""
+    source, tags = history.source, []
+    for number, target in enumerate([*targets, None]):
+        oid, kind = (target, "commit") if target else (tags[0], "tag")
+        text = f"object {oid.hex()}\ntype {kind}\ntag t{number}\ntagger A <a@x> 1 +0000\n\n"
+        tags.append(bytes.fromhex(source.git("mktag", stdin=text.encode()).decode()))
+
+    store = PackStore(folder, history.objects.object_format)
+    store.add(source.git("pack-objects", "--all", "--stdout", "-q"))
+    wanted = "".join(f"{tag.hex()}\n" for tag in tags).encode()
+    store.add(source.git("pack-objects", "--stdout", "-q", stdin=wanted))
+    return tags, store.packs.packs[1]
+
+
+@pytest.mark.parametrize("steps", [1, 10])
+def test_a_fork_reaches_exactly_what_git_lists(awkward, tmp_path, monkeypatch, steps):
+    monkeypatch.setattr(fork_reach, "_STEPS_PER_MARKING", steps)
+    chance = random.Random(steps)
+    tags, tag_pack = tagged(awkward, tmp_path / "tags", chance.sample(awkward.oids, 5))
+    objects = PackSet([*awkward.objects.packs, tag_pack], awkward.objects.object_format)
+    contents = sorted({oid for pack in objects.packs for oid in pack.iter_oids()})
+
+    def interrupt():
+        if chance.random() < 0.02:
+            raise TooMuchWork
+
+    for _ in range(12):
+        walk, values = fork_reach.ReachabilityWalk(), []
+        for _ in range(3):
+            values += [*chance.sample(awkward.oids, chance.choice([1, 3])), chance.choice(tags)]
+            walk.add(values)
+            expected = set(awkward.git("rev-list", "--objects", "--no-object-names", *values))
+
+            asked = [*chance.sample(awkward.oids, 100), *tags]
+            asked += chance.sample(contents, chance.choice([0, 0, 20]))
+            chance.shuffle(asked)
+            while asked:
+                with contextlib.suppress(TooMuchWork):
+                    is_reached = walk.has(CommitReader(objects), asked[-1], interrupt)
+                    assert is_reached == (asked.pop() in expected)
+
+
+def test_a_fork_finds_old_commits_without_reading_the_newer_ones(tmp_path):
+    commits = [commit(n, [n - 1] if n > 1 else [], put("f", f"{n}")) for n in range(1, 1001)]
+    history = stored(tmp_path / "r", commits, [980])
+    walk, spend = fork_reach.ReachabilityWalk(), mock.Mock()
+    walk.add(history.oids[-1:])
+
+    for oid in history.oids[500::-100]:
+        assert walk.has(CommitReader(history.objects), oid, spend)
+
+    assert spend.call_count < 150
+    assert walk.size() > len(walk.found)
+
+
+def test_a_forks_marks_count_only_in_their_own_pack(tmp_path, monkeypatch):
+    monkeypatch.setattr(fork_reach, "_STEPS_PER_MARKING", 1)
+    commits = [  # two histories with interleaved dates
+        commit(n, [] if n in (1, 21) else [n - 1], put("f", f"{n}"), START + (n - 1) % 20)
+        for n in range(1, 41)
+    ]
+    before = stored(tmp_path / "before", commits[:20])
+    consolidated = stored(tmp_path / "after", commits)
+    walk = fork_reach.ReachabilityWalk()
+    walk.add(before.oids[-1:])
+    assert walk.has(CommitReader(before.objects), before.oids[0])
+
+    reader = CommitReader(consolidated.objects)
+    assert [oid for oid in consolidated.oids[20:] if walk.has(reader, oid)] == []
+    assert [oid for oid in consolidated.oids if walk.has(reader, oid)] == before.oids
