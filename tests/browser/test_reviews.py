@@ -60,7 +60,7 @@ def test_a_reviewer_sees_conflicts_pictures_and_every_file_despite_a_push(visit,
     work.git("push", url, "fix")
     visitor.follow("Next files")
     assert tab.locator(".file-diff h3").all_inner_texts() == ["many/097", "many/098", "many/099"]
-    assert "fix has moved" in visitor.text()
+    assert "fix now points" in visitor.text()
     visitor.inspect()
 
 

@@ -188,12 +188,12 @@ class Downloads:
 
         asked, _, kind = page.rest.rpartition(b".")
         dots, names = compared(asked, b"HEAD") if is_comparison else (b"", (b"", asked))
-        named = functools.partial(self.commits.named, view, may_write=page.may_write)
         if is_comparison:
-            base = (await named(names[0])).commit
-            head, _, view = await self.heads.named(page, names[1])
+            ends = await self.heads.ends(page, names)
+            base, head, view = ends.base, ends.head.commit, ends.head.view
         else:
-            base, head = b"", (await named(names[1])).commit
+            named = await self.commits.named(view, names[1], may_write=page.may_write)
+            base, head = b"", named.commit
 
         async with self.slots.take("archives"):
             preview = await self.previews.of(view, base, head, dots) if base else Preview(base)

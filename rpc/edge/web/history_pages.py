@@ -15,7 +15,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import normal_path
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
+from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name, is_ref
 from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
 from quorepo.rpc.edge.web.commit_summaries import listed_summary_of, summary_of
@@ -117,6 +117,7 @@ class HistoryPages:
             notes=notes,
             notes_ref=NOTES_REF,
             head_url=page.url,
+            reviewed_ref=page.rest if is_ref(view, page.rest) else b"",
             **await self._diff(page, view, old, oid, here),
         )
 
@@ -167,6 +168,7 @@ class HistoryPages:
             "is_direct": dots == b".." or not preview.is_related,
             "is_renumbered": is_renumbered,
             "head_url": head_url,
+            "reviewed_ref": names[1] if is_ref(page.view, names[1]) else b"",
             "reversed_url": head_url("compare", head_name.removeprefix(place) + b"..." + base_name),
             "direct_url": page.url("compare", b"..".join(names), at=ends.pin),
             "download_url": page.url("compare", base_id + dots + place + head_id),

@@ -93,7 +93,7 @@ class SearchPage:
 
         commit = tip = (await self._commits.named(view, rev, may_write=page.may_write)).commit
         if (pinned := page.param_bytes("at")) and pinned != tip.hex().encode():
-            commit = (await self._commits.named(view, pinned, may_write=page.may_write)).commit
+            commit = await self._pinned_commit(page, pinned)
 
         folder = normal_path(page.param_bytes("path").strip().strip(b"/"))
         tree = await self._history.read(
@@ -115,6 +115,16 @@ class SearchPage:
             "first_url": page.url("search", **form) if page.param("after") else "",
             "next_url": next_url,
         }
+
+    async def _pinned_commit(self, page: RepositoryPage, name: bytes) -> bytes:
+        """Resolves the commit that a search's first page was made of. Raises NotFound."""
+        try:
+            return (await self._commits.named(page.view, name, may_write=page.may_write)).commit
+        except NotFound:
+            raise NotFound(
+                "the commit of its first page is no longer available",
+                next_step="the branch may have been force-pushed. Press Search to start again",
+            ) from None
 
     async def _lines(self, page: RepositoryPage, tree: bytes, folder: bytes) -> Page[_File]:
         api = self._api

@@ -184,3 +184,5 @@ def test_a_push_between_the_pages_of_a_search_skips_nothing(
     assert [place for _, place in found] == [name + end for name in names for end in ends]
     assert {revision for revision, _ in found[2:]} == {first}
     assert ["has moved" in page.text for page in pages[:2]] == [False, True]
+    lost = get(pages[0].link("Next results").replace(first, "1" * 40))
+    assert (lost.status, "start again" in lost.words()) == (404, True)

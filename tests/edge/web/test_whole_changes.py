@@ -50,17 +50,18 @@ def test_the_pages_of_a_comparison_keep_their_commits_and_name_a_moved_branch(
 
     first = reader.get(f"/{path}.git/compare/main...{head}")
     following = first.link("Next files")
-    assert "has moved" not in reader.get(following).words()
+    assert "now points" not in reader.get(following).words()
 
     work.git("rm", "a", "b")
     latest = work.commit("two files fewer", {"e": "new\n"})
     push("HEAD:refs/heads/fix", to=other)
     second = reader.get(following)
     assert files_of(first) + files_of(second) == list("abcd")
-    assert f"{head} has moved to {latest[:8]}" in second.words()
+    assert f"{head} now points to {latest[:8]}" in second.words()
     assert files_of(reader.get(second.link("Compare the latest commits"))) == ["c", "d"]
     assert reader.get(second.link("Patches")).text.startswith(f"From {reviewed}")
     assert "b/a\n" in reader.get(second.link("Raw diff")).text
+    assert "b/a\n" in reader.get(following.replace("?", ".diff?")).text
 
     # The link must not open what a force push took back, nor tell it from a missing commit.
     push("HEAD~2:refs/heads/fix", to=other)
@@ -77,7 +78,7 @@ def test_a_writer_can_finish_the_review_of_a_deleted_branch(admin, push, work, p
     permalink = admin.get(f"/{path}.git/compare/main...fix").link("Permalink")
     push(":fix")
     shown = admin.get(permalink)
-    assert (files_of(shown), "fix no longer exists" in shown.words()) == (["a"], True)
+    assert (files_of(shown), "fix does not exist now" in shown.words()) == (["a"], True)
     assert admin.get(f"/{path}.git/compare/main...fix?at=main").status == 400
 
 
@@ -97,6 +98,14 @@ def test_a_review_survives_the_rename_of_its_fork_for_those_who_may_read_it(
         assert moved == target.replace("-old:", "-new%3A")
         assert admin.get(moved).status == 200
     assert [outsider.get(target).text for target in targets] == hidden
+
+
+@pytest.mark.parametrize("page", ["commit/fix", "compare/main...fix"])
+def test_the_tabs_keep_the_reviewed_branch(admin, push, work, path, page):
+    work.commit("root")
+    work.commit("change", {"a": "a\n"})
+    push("HEAD~:refs/heads/main", "HEAD:refs/heads/fix")
+    assert admin.get(f"/{path}.git/{page}").link("Search").endswith("search?rev=fix")
 
 
 def test_the_form_keeps_two_dots_and_a_mistyped_name(admin, push, work, path):
