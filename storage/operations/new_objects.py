@@ -28,6 +28,7 @@ _BUDGET_AT_ONCE = 150  # on the event loop, as for queries
 _COMMITS_CACHED_MAX = 4096
 _CHANGES_CACHED_MAX = 50_000  # about 400 bytes each
 _EDITED_ENTRIES_CACHED_MAX = 100_000  # about 350 bytes each
+_BASE_BYTES_MAX, _TREE_BYTES = 2 * 1024 * 1024, 200  # of all `base_trees`, and extra for each
 
 
 class NewObjects:
@@ -46,6 +47,8 @@ class NewObjects:
             _CHANGES_CACHED_MAX, _weight
         )
         self._edited: LRUCache[bytes, EditedTree] = LRUCache(_EDITED_ENTRIES_CACHED_MAX, _weight)
+        self._bases: dict[bytes, bytes] = {}
+        self._base_bytes_left = _BASE_BYTES_MAX
 
     @property
     def packs(self) -> PackSet:
@@ -61,6 +64,11 @@ class NewObjects:
     def history(self) -> History:
         """Reads the trees and blobs, the new ones too."""
         return _Sources(self)
+
+    def base_trees(self) -> list[tuple[bytes, bytes]]:
+        """Returns the id and content of stored trees whose entries the new trees may repeat."""
+        has_trees = any(kind == TREE for kind, _ in self._new.values())
+        return list(self._bases.items()) if has_trees else []
 
     def keep_only(self, tip: bytes) -> None:
         """Drops the new objects that `tip` does not reach."""
@@ -146,6 +154,11 @@ class NewObjects:
         type_num, content = self.get(tree)
         if type_num != TREE:
             raise NotFound(f"object {tree.hex()} is no tree")
+        if tree not in self._new and tree not in self._bases:
+            self._base_bytes_left -= _TREE_BYTES + len(content)
+            if self._base_bytes_left >= 0:
+                self._bases[tree] = content
+
         found, position, size = {}, 0, self._packs.object_format.hash_bytes
         while position < len(content):
             space = content.index(b" ", position)

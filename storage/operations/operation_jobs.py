@@ -191,6 +191,8 @@ class Operate(Job[Made | Conflicts]):
                     count = write_needed(file, objects, made.oid, usable, disk, own.limits)
             if count:
                 ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
+                if context.repository.source is None:  # else they may be trees of the source
+                    ingest.base_trees = objects.base_trees()
                 made.pack = ingest.run(own).pack
                 _pass_on_warnings(made.pack, made.answer)
         finally:
@@ -251,7 +253,9 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
             found = check_merge(objects, self.operation, self.folder, self.texts)
             if isinstance(found, CleanMerge) and objects.write_pack(file):
                 tips, fsck = [(b"refs/heads/merged", found.tip)], FsckPolicy(self.fsck)
-                pack = ingest_bytes(file.getvalue(), objects.packs, tips, context.limits, fsck)
+                pack = ingest_bytes(
+                    file.getvalue(), objects.packs, tips, context.limits, fsck, objects.base_trees()
+                )
                 _pass_on_warnings(pack, found.answer)
         except Rejected as error:
             if type(error) not in (Rejected, CorruptPack, LimitExceeded):
@@ -278,7 +282,8 @@ def make_small(
     made = operation.make(objects)
     file = io.BytesIO()
     if objects.write_pack(file):
-        made.pack = ingest_bytes(file.getvalue(), packs, [(ref, made.oid)], limits, fsck)
+        tips = [(ref, made.oid)]
+        made.pack = ingest_bytes(file.getvalue(), packs, tips, limits, fsck, objects.base_trees())
         if made.pack is None:
             raise TooMuchWork
         _pass_on_warnings(made.pack, made.answer)

@@ -14,7 +14,7 @@ from quorepo.storage.git.tables.fork_reach import RefValues, Without
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy
-from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_pack
+from quorepo.storage.verify.ingest import BaseTrees, IngestResult, index_in_progress, ingest_pack
 from quorepo.storage.workers.jobs import Job, JobContext
 
 # A push that inflates to more gets a job of its own, so that the others do not wait for it.
@@ -44,6 +44,7 @@ class Ingest(Job[Ingested]):
     held: bytes = b""  # the pack, if no file has it
     copy_of: Path | None = None  # the file that has the pack, and that must stay as it is
     near: Sequence[bytes] = ()  # values of the fork's refs that the push probably builds on
+    base_trees: BaseTrees = ()
 
     def run(self, context: JobContext) -> Ingested:
         return self.against(context.repository.open(), context)
@@ -67,6 +68,7 @@ class Ingest(Job[Ingested]):
             refused if self.each_ref else None,
             usable,
             self.copy_of.read_bytes() if self.copy_of else self.held,
+            self.base_trees,
         )
         return Ingested(pack, list(refused.items()))
 

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 from support.jobs import run_job
+from support.repositories import packing
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations import operation_jobs as jobs
 from quorepo.storage.packs.open_packs import open_packs
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
@@ -95,3 +99,53 @@ def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
     back = [write(b"dir/new", 0, 2), move(b"dir", b"big")]
     with pytest.raises(TooMuchWork):
         make(*(there + back) * 10)
+
+
+def stored_folder(store: packing.PackStore, *odd: tuple[str, bytes, bytes | None]) -> bytes:
+    """Stores a commit of 200 files and the `odd` entries, whose id is a file's if it is None."""
+    writer = packing.PackWriter()
+
+    def add(kind: int, content: bytes) -> bytes:
+        writer.whole(kind, content)
+        return packing.object_id(kind, content)
+
+    entries = [("100644", b"f%03d" % n, add(BLOB, b"%d" % n)) for n in range(200)]
+    entries[:0] = [(mode, name, oid or entries[0][2]) for mode, name, oid in odd]
+    tip = add(COMMIT, packing.commit(add(TREE, packing.tree(*entries))))
+    store.add(writer.finish(), fsck=FsckPolicy({"nullSha1": "ignore", "hasDotgit": "ignore"}))
+    open_packs(store.packs)
+    return tip
+
+
+def add_file(store: packing.PackStore, base: bytes, place: str) -> jobs.Made:
+    spec = jobs.CommitFiles(base, [write(b"new", 0, 3)], None, b"abc", PERSON, PERSON, b"m", False)
+    if place == "edge":
+        return jobs.make_small(store.packs, MAIN, spec, StorageLimits(), FsckPolicy())
+    job = jobs.Operate(spec, MAIN, store.layout.new_upload(), store.path / "merge")
+    return run_job(job, store.description())
+
+
+@pytest.mark.parametrize("place", ["edge", "worker"])
+def test_a_folders_unchanged_files_are_not_looked_up(tmp_path: Path, place: str) -> None:
+    store = packing.PackStore(tmp_path)
+    base = stored_folder(store)
+
+    with mock.patch.object(PackSet, "locate", autospec=True, side_effect=PackSet.locate) as locate:
+        made = add_file(store, base, place)
+
+    assert locate.call_count < 50
+    store.add(made.pack.pack)
+    store.fsck(made.oid)
+
+
+@pytest.mark.parametrize("place", ["edge", "worker"])
+@pytest.mark.parametrize(
+    ("entry", "problem"),
+    [(("160000", b"a", bytes(20)), "nullSha1"), (("100644", b".git", None), "hasDotgit")],
+)
+def test_a_folders_flawed_entries_are_checked_again(tmp_path: Path, place, entry, problem) -> None:
+    store = packing.PackStore(tmp_path)
+    base = stored_folder(store, entry)
+
+    with pytest.raises(CorruptPack, match=problem):
+        add_file(store, base, place)
