@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import bisect
 
+from quorepo.storage.common_bytes import common_end, common_start
+
 _GAP = "…".encode()
 _CONTEXT_BYTES = 100  # before and after a change
 _PREFIX_BYTES_MIN = 200  # a shorter common prefix may be chance
+_ANCHOR_BYTES = 32  # so many equal bytes are taken for the same place in both lines
+_ANCHORS = 16  # the number of places tried for one cut
 
 
 def counterparts(lines: list[bytes], others: list[bytes]) -> dict[bytes, bytes]:
@@ -18,7 +22,7 @@ def counterparts(lines: list[bytes], others: list[bytes]) -> dict[bytes, bytes]:
     others = sorted(others)
     for line in lines:
         at = bisect.bisect(others, line)
-        near = {_common_start(line, other): other for other in others[max(0, at - 1) : at + 1]}
+        near = {common_start(line, other): other for other in others[max(0, at - 1) : at + 1]}
         if max(near, default=0) >= _PREFIX_BYTES_MIN:
             found[line] = near[max(near)]
     return found
@@ -28,25 +32,56 @@ def shortened(line: bytes, other: bytes, bytes_max: int) -> bytes:
     """Returns about `bytes_max` bytes of a line, with `…` for each omitted part.
 
     It keeps the first and the last place where it differs from `other`; without one, its start.
+    Both lines are cut at the same text, or the words beside a cut would look changed.
     """
     if max(len(line), len(other)) <= bytes_max:
         return line
     if not other or line == other:
         return _excerpt(line, [(0, bytes_max)])
 
-    prefix = _common_start(line, other)
-    suffix = _common_start(line[prefix:][::-1], other[prefix:][::-1])
+    prefix = common_start(line, other)
+    suffix = common_end(line, other, min(len(line), len(other)) - prefix)
     start, end = max(0, prefix - _CONTEXT_BYTES), len(line) - max(0, suffix - _CONTEXT_BYTES)
-    if end - start <= bytes_max:
+    own, others = line[prefix : len(line) - suffix], other[prefix : len(other) - suffix]
+    if end - start + max(0, len(others) - len(own)) <= bytes_max:
         return _excerpt(line, [(start, end)])
-    half = bytes_max // 2
-    return _excerpt(line, [(start, start + half), (end - half, end)])
+
+    size = bytes_max // 2 - _CONTEXT_BYTES
+    head_end = prefix + _kept(own, others, size)
+    tail_start = len(line) - suffix - _kept(own[::-1], others[::-1], size)
+    if head_end >= tail_start:
+        return _excerpt(line, [(start, end)])
+    return _excerpt(line, [(start, head_end), (tail_start, end)])
 
 
-def _common_start(one: bytes, other: bytes) -> int:
-    """Returns the length of the common prefix. Bisection keeps the loop over bytes in C."""
-    lengths = range(1, min(len(one), len(other)) + 1)
-    return bisect.bisect(lengths, False, key=lambda length: not one.startswith(other[:length]))
+def _kept(own: bytes, other: bytes, size: int) -> int:
+    """Returns how much of `own` to keep, so that it ends where the kept start of `other` does."""
+    if own < other:  # both lines must get the same pair of cuts
+        return _cuts(own, other, size)[0]
+    return _cuts(other, own, size)[1]
+
+
+def _cuts(one: bytes, two: bytes, size: int) -> tuple[int, int]:
+    """Returns corresponding offsets, of at most `size`, in two texts that begin with a change."""
+    for end in range(min(size, len(one)), _ANCHOR_BYTES, -_step(size)):
+        if (at := two.rfind(one[end - _ANCHOR_BYTES : end], 0, size)) >= 0:
+            return end, at + _ANCHOR_BYTES
+
+    # The change fills one side. The other must not go on to text that only seems to be missing.
+    first, second = _change_length(one, two, size), _change_length(two, one, size)
+    return (first, min(size, len(two))) if first <= second else (min(size, len(one)), second)
+
+
+def _change_length(own: bytes, other: bytes, size: int) -> int:
+    """Returns where `own` continues with text that `other` has too; at most `size`."""
+    for start in range(0, min(size, len(own) - _ANCHOR_BYTES), _step(size)):
+        if (at := other.find(own[start : start + _ANCHOR_BYTES])) >= 0:
+            return start - common_end(own[:start], other[:at], min(start, at))
+    return min(size, len(own))
+
+
+def _step(size: int) -> int:
+    return max(1, size // _ANCHORS)
 
 
 def _excerpt(line: bytes, ranges: list[tuple[int, int]]) -> bytes:

@@ -7,6 +7,7 @@ import pytest
 
 from quorepo.rpc.edge.web import changed_words
 from quorepo.rpc.edge.web.changed_words import ChangedWords
+from quorepo.storage.history.long_lines import shortened
 from quorepo.storage.markup.escaping import code_html
 
 
@@ -48,6 +49,27 @@ def test_the_changed_words_are_marked(old, new, expected):
 )
 def test_words_are_marked_in_scripts_without_spaces(expected):
     assert marked(*re.sub(r"[][]", "", expected).split("|")) == expected
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {10: "changed", 2000: "changed", 3990: "changed"},
+        {10: "new " * 60 + "new", 3990: "new " * 30 + "new"},
+        {10: "new " * 600 + "new", 3990: "new"},
+        {1000: "new " * 100 + "new", 1290: "new"},  # only one side exceeds the limit
+        {1000: "new " * 900 + "new"},
+    ],
+)
+def test_only_changed_words_are_marked_in_a_shortened_line(changes):
+    old = " ".join(f"w{n}" for n in range(4000)).encode()
+    new = " ".join(changes.get(n, f"w{n}") for n in range(4000)).encode()
+    sides = [shortened(*pair, 2000).decode() for pair in ((old, new), (new, old))]
+    assert max(map(len, sides)) < 2010
+
+    for shown in (marked(*sides), marked(*reversed(sides))):
+        words = re.findall(r"w\d+|\d+", " ".join(re.findall(r"\[(.*?)\]", shown)))
+        assert set(words) == {f"w{min(changes)}", f"w{max(changes)}"}
 
 
 def test_white_space_is_marked_unless_it_is_ignored():
