@@ -5,14 +5,19 @@ from __future__ import annotations
 import html
 
 from quorepo.storage.markup.invisible import replace_invisible
-from quorepo.storage.markup.right_to_left import isolate_sentences
+from quorepo.storage.markup.right_to_left import isolate_file, isolate_phrases
 
 HTML_LENGTH_MAX = 4_000_000  # of one file; a short text can make a long page
 
 
 def code_html(text: str) -> str:
     """Escapes code, and shows the numbers of the characters that a browser would hide or obey."""
-    return isolate_sentences(token_html(text))
+    return isolate_phrases(token_html(text))
+
+
+def file_html(path: str, text: str) -> str:
+    """Escapes lines of a file as `code_html` does, but keeps the sentences of prose together."""
+    return isolate_file(path, token_html(text))
 
 
 def token_html(text: str) -> str:

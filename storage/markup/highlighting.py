@@ -13,7 +13,7 @@ from pygments.token import Token
 from pygments.util import ClassNotFound
 
 from quorepo.storage.markup.escaping import code_html, token_html
-from quorepo.storage.markup.right_to_left import isolate_sentences
+from quorepo.storage.markup.right_to_left import isolate_code, isolate_sentences
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 CLASSES = {
@@ -43,6 +43,12 @@ CLASSES = {
 }
 _INTERPRETER = re.compile(r"#! ?\S*/(?:env +(?:-\S+ +)*)?([a-z]+)")
 _GUESSED_FROM = 1000  # characters, which decide among the languages that share an ending
+# The languages that are prose, and their blocks of code. The tokens do not show where these end.
+_CODE_BLOCKS = {
+    "Markdown": r"(?m)^[ \t>]*+(`{3,}+|~{3,}+)[^`\n]*+\n(?:(?![ \t>]*+\1[`~ \t]*+$).*\n)*+.*",
+    "reStructuredText": r"(?m)^( *+)(?:\.\. (?:code|code-block|sourcecode)::.*|(?!\.\. ).*::)\n"
+    r"(?:\1[ \t].*\n|[ \t]*+\n)*+",
+}
 
 
 def highlight_file(name: str, lines: list[str], cpu_s: float) -> tuple[list[str], str]:
@@ -104,5 +110,22 @@ def _lines(lexer: Lexer, lines: list[str], count: int) -> list[str]:
         pieces.append(escaped)
         if (count := count - value.count("\n")) <= 0:
             is_unchanged = text.startswith("".join(seen))
-            return isolate_sentences("".join(pieces)).split("\n")[:-1] if is_unchanged else []
+            return _isolated(lexer.name, text, "".join(pieces))[:-1] if is_unchanged else []
     return []
+
+
+def _isolated(language: str, text: str, html: str) -> list[str]:
+    """Splits the HTML of a text's start into lines, and isolates their right-to-left words."""
+    if html.isascii() or language not in _CODE_BLOCKS:
+        return isolate_code(html).split("\n")
+
+    def blanked(block: re.Match[str]) -> str:
+        first, line_end, rest = block[0].partition("\n")
+        return first + line_end + "\n" * rest.count("\n")
+
+    # Only comments count in a block, since one without a known language is coloured as a string.
+    prose = re.sub(_CODE_BLOCKS[language], blanked, text).split("\n")
+    return [
+        isolate_sentences(line) if is_prose else isolate_code(line, ("t-comment",))
+        for line, is_prose in zip(html.split("\n"), prose, strict=False)
+    ]

@@ -16,7 +16,7 @@ from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, marked_html, spelle
 from quorepo.storage.markup.highlighting import CLASSES, highlight_fence
 from quorepo.storage.markup.links import ID_PREFIX, Links, anchor_name
 from quorepo.storage.markup.rewriting import ALERTS, HEADINGS, TAGS, THEMES, rewritten
-from quorepo.storage.markup.right_to_left import isolate_sentences
+from quorepo.storage.markup.right_to_left import isolate_code
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 _ATTRIBUTES = {
@@ -92,7 +92,7 @@ def _highlighted(fence: re.Match[str], budget: CpuBudget) -> str:
 
 
 def _ordered(code: re.Match[str]) -> str:
-    return _TEXT.sub(lambda between: isolate_sentences(between[0]), code[0])
+    return isolate_code(code[0])
 
 
 def _sanitised(rendered: str, links: Links, anchors: set[str]) -> str:

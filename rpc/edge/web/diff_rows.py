@@ -8,7 +8,7 @@ from markupsafe import Markup
 
 from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.storage.history.diff_pages import FileDiff
-from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.escaping import file_html
 from quorepo.storage.markup.markup_jobs import Excerpt
 
 _CLASSES = {"+": ' class="added"', "-": ' class="removed"', " ": ""}
@@ -42,7 +42,7 @@ def excerpts_of(files: list[FileDiff]) -> dict[DiffSide, Excerpt]:
 
 def _lines_html(colours: Colours, words: ChangedWords, file: FileDiff) -> list[str]:
     """Returns the HTML of each line, with its colours and the marks on its changed words."""
-    texts = code_html(_shown_text(file)).split("\n")
+    texts = file_html(file.change.path.decode(errors="replace"), _shown_text(file)).split("\n")
     html = [
         colours.get((file.number, bool(new)), {}).get(new or old, text)
         for (_, old, new, _), text in zip(file.lines, texts, strict=True)
@@ -74,4 +74,4 @@ def diff_rows(colours: Colours, words: ChangedWords, file: FileDiff) -> Markup:
             f'<tr id="{anchor}"{_CLASSES[sign]}><td>{left}</td><td>{right}</td>'
             f"<td>{sign}</td><td>{code}</td></tr>"
         )
-    return Markup("\n".join(rows))  # noqa: S704  (`code_html` has escaped the text)
+    return Markup("\n".join(rows))  # noqa: S704  (`file_html` has escaped the text)

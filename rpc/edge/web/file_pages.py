@@ -97,6 +97,7 @@ class FilePages:
             marks=marks,
             shows_pointer=shows_pointer,
             has_blame=text.has_blame and is_as_stored and self._is_small(spot),
+            has_parts=spot.size <= self.api.search_bytes_max,
             is_picture=is_picture,
             has_preview=has_picture or is_markdown(spot),
             document=document,
@@ -147,9 +148,9 @@ class FilePages:
         return await self.texts.read(spot, forces_text=forces_text, for_line=_names_a_line(marks))
 
     async def _part(self, spot: Spot, start: Text, marks: Marks) -> Code:
-        """Returns the part of a file that begins at `?from=`, or else has the first marked line."""
+        """Returns the part of a file that begins at `?from=`, or else has the marked lines."""
         first_line = spot.page.number("from", 0, _LINE_MAX)
-        return await self.texts.part(spot, start, first_line, marks.lines.start)
+        return await self.texts.part(spot, start, first_line, marks.lines)
 
     async def _url_before(self, spot: Spot, line: int, marks: Marks) -> str:
         """Returns the URL of the blame that marks what a line's change replaced.

@@ -28,7 +28,7 @@ from quorepo.storage.history.charsets import charset_of, readable_charset
 from quorepo.storage.history.diff_pages import FileDiff
 from quorepo.storage.history.file_lines import LinesFrom
 from quorepo.storage.history.history_source import UnstoredTree
-from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html
+from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, file_html
 from quorepo.storage.markup.invisible import has_invisible
 from quorepo.storage.markup.links import MARKDOWN_ENDINGS, Links
 from quorepo.storage.markup.markup_jobs import (
@@ -83,12 +83,16 @@ class Code:
     language: str
     first_line: int
     has_more: bool  # lines after these
-    has_cut_lines: bool
+    cut_lines: frozenset[int]  # the numbers of the truncated lines
     has_invisible: bool
 
     @property
     def numbers(self) -> range:
         return range(self.first_line, self.first_line + len(self.lines))
+
+    @property
+    def has_cut_lines(self) -> bool:
+        return bool(self.cut_lines)
 
     @property
     def is_part(self) -> bool:
@@ -114,7 +118,7 @@ class Code:
             f"{' autofocus' if number == focused else ''}>{number}</a>{line}\n</div>"
             for number, link, line in zip(numbers, links, lines, strict=True)
         ]
-        return Markup("".join(rows))  # noqa: S704  lines have passed `code_html`, and links `quote`
+        return Markup("".join(rows))  # noqa: S704  lines have passed `file_html`, and links `quote`
 
 
 def is_markdown(spot: Spot) -> bool:
@@ -163,34 +167,52 @@ class FileTexts:
             pieces = [piece async for piece in file.pieces(0, _SHOWN_BYTES_MAX + 1)]
         return text_of(b"".join(pieces))
 
-    async def part(self, spot: Spot, start: Text, first_line: int, line: int) -> Code:
-        """Returns the code from `first_line`, or if that is 0, a part that has `line`.
+    async def part(self, spot: Spot, start: Text, first_line: int, marked: range) -> Code:
+        """Returns the code from `first_line`, or if that is 0, a part that has the marked lines.
 
         `start` comes from `read`. It is also the result for a line that the file lacks, and for an
         LFS file.
         """
         if first_line > 1 and not spot.pointer:
             later = await self._text_from(spot, start, first_line)
-            return await self._code_of(spot, later if later.content else start)
+            code = await self._code_of(spot, later if later.content else start)
+        elif marked and not (first_line or spot.pointer):
+            code = await self._part_around(spot, start, marked)
+        else:
+            code = await self._code_of(spot, start)
 
-        beginning = await self._code_of(spot, start)
-        if first_line or spot.pointer or not beginning.has_more or line < beginning.numbers.stop:
-            return beginning
+        cut = sorted(number for number in code.cut_lines if number in marked)
+        if not cut:
+            return code
+        text = start
+        if cut[-1] > len(start.lines):
+            text = await self._text_from(spot, start, cut[0], whole_lines=True)
+        name = spot.entry.name.decode(errors="replace")
+        return await self._states.in_thread(lambda: _with_whole_lines(code, cut, name, text))
 
+    async def _part_around(self, spot: Spot, start: Text, marked: range) -> Code:
+        """Returns a part with the first marked line, and as many of the others as fit."""
+        best = await self._code_of(spot, start)
+        line = marked[0]
         near = max(1, line - _LINES_BEFORE)
-        for first in (near - (near - 1) % _PART_STEP, near):
+        for first in dict.fromkeys((near - (near - 1) % _PART_STEP, near)):
+            if marked[-1] in best.numbers or not best.has_more:
+                break
             text = await self._text_from(spot, start, first)
             if line < first + len(text.lines):
                 code = await self._code_of(spot, text)
                 if line in code.numbers:
-                    return code
+                    best = code
             elif not text.is_cut:
                 break
-        return beginning
+        return best
 
-    async def _text_from(self, spot: Spot, start: Text, first_line: int) -> Text:
+    async def _text_from(
+        self, spot: Spot, start: Text, first_line: int, *, whole_lines: bool = False
+    ) -> Text:
         # One character too many shows that a line is truncated, and each has up to four bytes.
-        limits = 4 * (_LINE_LENGTH_MAX + 2), _SHOWN_BYTES_MAX
+        line_bytes_max = _SHOWN_BYTES_MAX if whole_lines else 4 * (_LINE_LENGTH_MAX + 2)
+        limits = line_bytes_max, _SHOWN_BYTES_MAX
         query = LinesFrom(spot.entry.oid, start.charset or "utf-8", first_line, *limits)
 
         def finish(_: object, content: bytes) -> Text:
@@ -212,18 +234,22 @@ class FileTexts:
             return kept
         whole = text.lines
         lines = [line[:_LINE_LENGTH_MAX] for line in whole[:_SHOWN_LINES_MAX]]
-        query = Highlight(spot.entry.name.decode(errors="replace"), lines, _CPU_S)
+        name = spot.entry.name.decode(errors="replace")
+        query = Highlight(name, lines, _CPU_S)
         answer = await optional_answer(self._history, spot.page.view, query)
         found = answer[0] if answer else Highlighted()
-        marked = found.lines or await self._states.in_thread(lambda: list(map(code_html, lines)))
+        marked = found.lines or await self._states.in_thread(
+            lambda: [file_html(name, line) for line in lines]
+        )
         ends = list(itertools.accumulate(map(len, marked)))
         marked = marked[: bisect.bisect(ends, HTML_LENGTH_MAX)]
+        shown = enumerate(whole[: len(marked)], text.first_line)
         code = Code(
             marked,
             found.language,
             text.first_line,
             has_more=text.is_cut or len(marked) < len(whole),
-            has_cut_lines=lines[: len(marked)] != whole[: len(marked)],
+            cut_lines=frozenset(number for number, line in shown if len(line) > _LINE_LENGTH_MAX),
             has_invisible=text.has_invisible,
         )
         if answer:
@@ -274,6 +300,24 @@ class FileTexts:
             rendered = answer[0] or ""
             self._documents.keep(key, rendered, len(rendered))
         return Markup(rendered) if rendered else None  # noqa: S704  the job has sanitised it
+
+
+def _with_whole_lines(code: Code, numbers: list[int], name: str, text: Text) -> Code:
+    """Replaces truncated lines with those of `text`, without colours, while the page has room."""
+    whole = dict(enumerate(text.lines, text.first_line))
+    lines, cut = list(code.lines), set(code.cut_lines)
+    room = HTML_LENGTH_MAX - sum(map(len, lines))
+    for number in itertools.takewhile(whole.__contains__, numbers):
+        html = file_html(name, whole[number])
+        room -= len(html) - len(lines[number - code.first_line])
+        if room < 0:
+            break
+        lines[number - code.first_line] = html
+        if not text.is_cut or text.content.endswith("\n"):  # else one line exceeds even this limit
+            cut.remove(number)
+
+    hides = code.has_invisible or any(has_invisible(whole.get(number, "")) for number in numbers)
+    return dataclasses.replace(code, lines=lines, cut_lines=frozenset(cut), has_invisible=hides)
 
 
 def _text_of(content: bytes, *, forces_text: bool) -> Text:

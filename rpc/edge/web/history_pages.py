@@ -110,8 +110,12 @@ class HistoryPages:
 
         old = commit.parents[parent - 1] if commit.parents else b""
         here = functools.partial(page.url, "commit", oid.hex(), parent=parent if parent > 1 else "")
+        downloaded = (
+            ("compare", f"{old.hex()}..{oid.hex()}") if parent > 1 else ("commit", oid.hex())
+        )
         return await page.render(
             "commit.html",
+            download_url=page.url(*downloaded),
             commit=commit,
             parent=parent,
             notes=notes,

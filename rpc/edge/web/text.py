@@ -10,7 +10,7 @@ from markupsafe import Markup, escape
 from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.web.changed_words import with_mark
 from quorepo.storage.markup.escaping import spelled_text
-from quorepo.storage.markup.right_to_left import isolate_phrases, isolate_sentences
+from quorepo.storage.markup.right_to_left import isolate_file, isolate_phrases
 
 _SHORT_ID = 8
 _AGES = (
@@ -42,11 +42,11 @@ def name(value: bytes | str) -> Markup:
     return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
 
 
-def found_line(before: str, match: str, after: str) -> Markup:
-    """Renders a line of code as `lines` does, with its parts in order and the match marked."""
+def found_line(before: str, match: str, after: str, path: bytes) -> Markup:
+    """Renders a line of a file as `lines` does, with its parts in order and the match marked."""
     parts = [str(escape(lines(part))) for part in (before, match, after)]
     start = len(parts[0])
-    html = with_mark(isolate_sentences("".join(parts)), start, start + len(parts[1]))
+    html = with_mark(isolate_file(_decoded(path), "".join(parts)), start, start + len(parts[1]))
     return Markup(html)  # noqa: S704  it is escaped
 
 

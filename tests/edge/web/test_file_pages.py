@@ -154,7 +154,7 @@ def test_a_file_is_highlighted_and_has_links_to_lines_and_a_permalink(get, commi
         ("kinds/long line", "See the whole file"),
         ("kinds/many lines", "See the whole file"),
         ("kinds/controls", "See the whole file"),
-        ("kinds/huge", "too large to show"),
+        ("kinds/huge", "too large for one page"),
         ("art/logo.png", '<img src="/team/shop.git/raw/'),
         ("drawing.svg", '<img src="/team/shop.git/raw/'),
         ("drawing.svg?plain=1", "&lt;script"),

@@ -20,7 +20,10 @@ LARGE = {
     "huge": "x" * 9_000_000 + "\nneedle\n",
     "controls": ("\x01" * 1000 + "\n") * 300 + "needle\n",
 }
+LONG = "word " * 5000 + "late"
 FILES = {
+    "long/first": f"{LONG}\n",
+    "long/later": f"{LONG}\n" * 30,
     "README.md": "# Title\n\ntext\n",
     "a.txt": "".join(f"row {number}\n" for number in range(1, 10)),
     "late.txt": "é" * 3000 + " Größe 1234 after\r\n",
@@ -99,6 +102,28 @@ def test_a_hit_late_in_a_large_file_opens_its_line(get, name):
 def test_a_part_stays_when_its_marks_are_cleared(get, name, line):
     page = get(get(f"blob/main/large/{name}?lines={line}").link("Clear"))
     assert (line in numbers(get(page.link("Permalink"))), marked(page)) == (True, {})
+
+
+def test_a_hit_late_in_a_long_line_opens_all_of_it(get):
+    first, *_, last = hits(get("search?q=late&path=long"))
+    assert (marked(get(first)), marked(get(last))) == ({1: LONG}, {30: LONG})
+    assert "truncated" not in get(first).text
+    assert marked(get("blame/main/long/later?lines=2-3")) == {2: LONG, 3: LONG}
+
+
+def test_a_marked_line_has_a_limit_too(get):
+    page = get("blob/main/large/huge?lines=1")
+    assert len(marked(page)[1]) == file_texts._SHOWN_BYTES_MAX
+    assert "lines 1 to 1. The longest lines are truncated. See the whole file." in page.words()
+
+
+def test_a_range_across_two_parts_is_on_one_page(get):
+    assert list(marked(get("blob/main/large/many?lines=19998-20003"))) == [*range(19_998, 20_004)]
+    assert min(marked(get("blob/main/large/many?lines=2-25000"))) == 2
+
+
+def test_a_huge_file_links_to_its_first_part(get):
+    assert numbers(get(get("blob/main/large/huge").link("Show the first part"))) == [1]
 
 
 def test_blame_shows_a_late_line_too(get):

@@ -174,6 +174,34 @@ def test_a_change_late_in_a_long_line_is_shown(admin, push, work, path):
     assert "TWO" in admin.get(shown.link("Show more")).words()
 
 
+def test_the_raw_diff_has_the_change_that_no_page_shows(api, admin, push, work, path):
+    line = " ".join(f"w{number}" for number in range(40_000))
+    work.commit("old", {"a": line})
+    work.commit("new", {"a": re.sub(r"\bw(10|20000|39990)\b", r"new\1", line)})
+    old, new = "main~1", "main"
+    for branch, first, second in (("one", old, new), ("two", new, old)):
+        merge = work.git("commit-tree", "-m", "merge", "-p", first, "-p", second, "main^{tree}")
+        work.git("push", api.under_test.url(path), f"{merge.stdout.strip()}:refs/heads/{branch}")
+    push()
+
+    for place in ("commit/main", "compare/main~1...main", "commit/one", "commit/two?parent=2"):
+        alone = admin.get(admin.get(f"/{path}.git/{place}").link("Show more"))
+        assert "new20000" not in alone.text
+        assert "new20000" in admin.get(alone.link("See the raw diff")).text
+
+
+def test_a_line_reads_alike_on_all_pages(admin, push, work, path):
+    expected = {"deploy": "<bdi>אב</bdi> 10 <bdi>גד</bdi>", "README": "<bdi>אב 10 גד</bdi>"}
+    work.commit("add", dict.fromkeys(expected, "אב 10 גד x=1\n"))
+    push()
+
+    for number, name in enumerate(sorted(expected)):
+        for place in (f"blob/main/{name}", f"blame/main/{name}", f"commit/main?file={number}"):
+            assert expected[name] in admin.get(f"/{path}.git/{place}").text, place
+    found = admin.get(f"/{path}.git/search?q=x%3D1").text
+    assert re.findall("<bdi>.*</bdi>", found) == [expected["README"], expected["deploy"]]
+
+
 def test_utf16_without_a_nul_is_decoded_in_a_diff(admin, push, work, path):
     for text in ("你好世界", "再见世界"):
         work.commit("change", {"a": text.encode("utf-16"), "b": f"café {text[0]}".encode()[4:]})

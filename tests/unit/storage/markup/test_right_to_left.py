@@ -5,8 +5,10 @@ import re
 
 import pytest
 
-from quorepo.storage.markup.escaping import code_html
+from quorepo.storage.markup.escaping import file_html
 from quorepo.storage.markup.highlighting import highlight_file
+from quorepo.storage.markup.links import Links
+from quorepo.storage.markup.markdown import render_markdown
 from quorepo.storage.markup.right_to_left import isolate_phrases
 
 # In the cases, capital letters stand for Hebrew ones, and ⟦ ⟧ for the ends of an isolate.
@@ -31,6 +33,11 @@ def source(expected: str) -> str:
         '- ⟦AB C-5 D"E (FG 7), "AB CD" GH?⟧',
         "# ⟦AB 5⟧",
         "⟦AB, CD!⟧",
+        "⟦AB 50 ₪ CD 15$ EF⟧",
+        "⟦50 € AB C-₪ 5 % DE⟧",
+        "`mv ⟦AB⟧ 1 2` ⟦CD 5 EF ⟦[⟦A 1 B⟧](a.md)⟧⟧",
+        "⟦AB CD⟧; rm ⟦EF⟧",
+        "⟦AB CD⟧ x = f(1)",
         "⟦AB CD git 2.39 E-node.js.⟧",
         "⟦**AB** CD EF ⟦`f(⟦E⟧, 1)`⟧ FG ⟦[⟦AB⟧](a.md)⟧ GH.⟧",
         "the words ⟦AB 5 CD⟧ and ⟦EF GH⟧ differ.",
@@ -39,31 +46,53 @@ def source(expected: str) -> str:
 def test_a_sentence_is_one_isolate_with_and_without_colours(expected):
     line = source(expected)
     (coloured,), _ = highlight_file("a.md", [line], 60)
-    assert isolates(code_html(line)) == isolates(coloured) == expected.translate(HEBREW)
+    plain = [file_html(name, line) for name in ("a.md", "a.TXT", "docs/README", "LICENSE-MIT")]
+    assert set(map(isolates, [coloured, *plain])) == {expected.translate(HEBREW)}
 
 
 @pytest.mark.parametrize(
     "expected",
     [
+        "chown ⟦AB⟧ 10 ⟦CD⟧",
+        "mv ⟦AB CD⟧ 1 2",
+        "⟦AB CD⟧, 100, 200",
+        "f(⟦AB⟧, ⟦CD EF⟧, 10, 20, ⟦GH⟧)",
         'x = ["⟦AB CD⟧", 77, 88, "⟦EF⟧", ⟦١⟧, ⟦٢⟧]',
-        "f(⟦A⟧, 1, 2, ⟦B⟧)",
         "⟦A⟧ = 5 - ⟦B⟧-1 * ⟦C⟧.⟦D⟧",
-        "⟦A⟧ - 5% ⟦B⟧ *⟦C⟧",
-        "⟦A⟧ if ⟦B⟧ else ⟦C⟧",
-        "⟦AB CD⟧,5,7,⟦EF GH⟧",
-        "x: [⟦AB CD⟧, 1, 2, ⟦EF⟧]",
         'f("⟦AB CD⟧ ", x, " ⟦EF GH⟧")',
-        'mv "⟦AB CD⟧ "x" ⟦EF⟧" "⟦GH⟧"',
-        "/* ⟦AB 5 CD⟧*/ x < 1 /* ⟦EF GH⟧ */",
-        "f(⟦A⟧, ⟦B⟧)  # ⟦CD 5 EF, GH.⟧",
-        "⟦AB CD⟧; rm ⟦EF⟧",
-        "⟦AB CD⟧ x = f(1)",
     ],
 )
-def test_code_stays_outside_of_the_isolates(expected):
-    assert isolates(code_html(source(expected))) == expected.translate(HEBREW)
+def test_code_and_data_keep_their_order_with_and_without_colours(expected):
+    line = source(expected)
+    names = "deploy", "a.csv", "a.sh", "README.py", "CMakeLists.txt", "README/run"
+    found = [file_html(name, line) for name in names]
+    found += [highlight_file(name, [line], 60)[0][0] for name in ("a.py", "a.sh")]
+    assert set(map(isolates, found)) == {expected.translate(HEBREW)}
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("a.py", 'f(⟦A⟧, 1, "⟦AB 5, CD⟧", 2)  # ⟦CD 5 EF, GH.⟧'),
+        ("a.js", "f(`⟦AB 5 CD⟧`) // ⟦AB ⟦`⟦A⟧ 1 2`⟧ CD⟧"),
+        ("a.c", "/* ⟦AB 5 CD⟧*/ ⟦A⟧ < 1 /* ⟦EF 6 GH⟧ */"),
+        ("a.md", "⟦A 1⟧\n```\n⟦A⟧ 1 2\n```\n⟦A 1⟧\n```sh\n⟦A⟧ 1 # ⟦B 2⟧\n```\n~~~\n⟦A⟧ 1"),
+        ("a.md", "````x\n```\n⟦A⟧ 1 2\n````\n⟦A 1⟧"),
+        ("a.rst", "⟦A ⟦``x``⟧ 1⟧\n\nx::\n\n  ⟦A⟧ 1\n\n.. code:: sh\n\n  ⟦A⟧ 1\n\n⟦A 1⟧"),
+    ],
+)
+def test_colours_tell_prose_from_code(name, expected):
+    lines, _ = highlight_file(name, source(expected).split("\n"), 60)
+    assert isolates("\n".join(lines)) == expected.translate(HEBREW)
+
+
+def test_the_code_of_a_rendered_document_keeps_its_order():
+    text = source("`mv AB 1 2`\n\n```sh\nmv AB 1 2 # CD 5 EF\n```\n")
+    rendered = render_markdown(text, Links("/blob", "/raw", b"", "/a.git", "/"), 60)
+    expected = "mv ⟦AB⟧ 1 2\nmv ⟦AB⟧ 1 2 # ⟦CD 5 EF⟧"
+    assert isolates(rendered).strip() == expected.translate(HEBREW)
 
 
 def test_a_path_keeps_the_order_of_its_parts():
-    expected = "⟦AB 5 CD⟧/⟦EF⟧, ⟦GH⟧.txt"
+    expected = "⟦AB⟧ 5 ⟦CD⟧/⟦EF⟧, ⟦GH⟧.txt"
     assert isolates(isolate_phrases(source(expected))) == expected.translate(HEBREW)
