@@ -22,7 +22,7 @@ COVERAGE := build/coverage
 TOOLS := build/tools
 TOOLS_LOCK := .ci/tools-lock.txt
 
-.PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint check generate clean simulate fuzz mutate coverage
+.PHONY: dist audit lock docs demo test test-release test-lowest test-newest test-evicting test-fronts clients promtool seaweedfs browser kubernetes guest actionlint etcd bench check generate clean simulate fuzz mutate coverage
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP)
 # Unless the user names a Python, the script chooses one.
@@ -171,6 +171,17 @@ guest: $(VENV)/.dev
 # The linter of GitHub's workflows, for tests/system/test_workflows.py.
 actionlint:
 	tests/support/install_from_conda_forge.sh actionlint 1.7.12
+
+# A peer of the benchmark.
+etcd:
+	tests/support/install_from_conda_forge.sh etcd 3.4.16
+
+# Measures quorepo beside its peers, and writes the figures into the docs (tests/bench/README.md).
+# LARGE and SMALL are clones of two projects. BENCH_ARGS="--parts reads,writes --print" prints some figures instead.
+bench: export PYTHONPATH := tests
+bench: $(VENV)/.dev etcd
+	$(BIN)/python -m compileall -q quorepo rpc cluster storage
+	$(WHOLE) $(BIN)/python -m bench.suite $(if $(LARGE),--large "$(LARGE)") $(if $(SMALL),--small "$(SMALL)") $(BENCH_ARGS)
 
 # Fresh schedules of the simulator on two cores (tests/simulation/README.md). SIMULATE_ARGS="--count 20000".
 simulate: export PYTHONPATH := tests

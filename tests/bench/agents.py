@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -44,7 +45,8 @@ class Bench:
         subprocess.run(build, cwd=Path(__file__).parent / "push_load", check=True)
 
     def nodes(self, count: int, **options: object) -> Figures:
-        """Loads a demo. Adds `cpu`, in words, and `packs`: the most that the repository had."""
+        """Loads a demo. Adds `cpu`, in words, `leader_core_ms`, and `packs`: the most that the
+        repository had."""
         with tempfile.TemporaryDirectory(dir=self._root) as folder:
             demo = Demo(Path(folder, "demo"), nodes=count)
             if self._program:
@@ -77,6 +79,7 @@ class Bench:
         workers = sum(time["descendants"] for time in times.values())
         workers += sum(times[pid]["own"] for pid in templates)
         figures["packs"] = max(packs)
+        figures["leader_core_ms"] = times[cores[0]]["own"]
         figures["cpu"] = (
             f"leader's core {times[cores[0]]['own']:.2f}, other cores {others}, "
             f"all edges {sum(times[pid]['own'] for pid in edges):.2f}, "
@@ -85,13 +88,15 @@ class Bench:
         )
         return figures
 
-    def git(self, **options: object) -> Figures:
-        """Loads `git http-backend`. Adds `cpu`, in words."""
+    def git(self, path: str = os.environ["PATH"], **options: object) -> Figures:
+        """Loads the `git http-backend` that is first on `path`. Adds `cpu`, in words."""
         with tempfile.TemporaryDirectory(dir=self._root) as folder:
             config = Path(folder, "config")
             config.write_text(_GIT_CONFIG)
-            backend = Path(git("--exec-path").stdout.strip(), "git-http-backend")
-            command = [self._root / "backend", backend, folder, config]
+            backend = Path(
+                git("--exec-path", environment={"PATH": path}).stdout.strip(), "git-http-backend"
+            )
+            command = ["env", f"PATH={path}", self._root / "backend", backend, folder, config]
             create = f'git init -q --bare -b main {shlex.quote(folder)}/"$REPO".git'
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
                 try:

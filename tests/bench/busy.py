@@ -21,9 +21,10 @@ from support.demo import Demo
 from support.git import WorkTree, git
 from support.waiting import eventually
 
+from bench.background import underived
 from bench.generated import generate
+from bench.histories import lines_of
 from bench.raw_fetch import Target, at_once, fetch_request, objects_sent, pack_of
-from bench.serving_bench import lines_of, underived
 
 _JOBS = 16
 _PUSHES_PER_S = 3

@@ -11,21 +11,6 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-# Objects, roughly, by number of commits: a commit changes one or two files one to three
-# directories deep.
-COMMITS = {"1k": 160, "5k": 800, "40k": 6_300, "180k": 28_500}
-# For pushes of whole repositories: commits, and how much larger than the others' their edits are.
-# About 20 MB and 40,000 objects, 170 MB and 180,000 objects, as etcd has them.
-BULKY = {"2MB": (800, 8), "20MB": (6_300, 6), "170MB": (28_500, 10)}
-
-# Like git's own repository: a folder of 600 files beside 40 small ones, and commits that change one
-# to five files. About 180,000 objects.
-WIDE = {"wide": 28_500}
-_WIDE_FILES, _WIDE_FOLDERS = 600, 40
-
-# With a lock file, a changelog and a generated asset.
-LARGE_FILES = {"large-files": 1_300}
-
 _LINES_MAX = 600  # of a file
 
 _WORDS = (
@@ -35,14 +20,9 @@ _WORDS = (
 )
 
 
-def generate(
-    path: Path, commits: int, seed: int, bulk: int = 1, files: dict[str, list[str]] | None = None,
-    *, large_bytes: int = 0,
-) -> None:  # fmt: skip
+def generate(path: Path, commits: int, seed: int, *, large_bytes: int = 0) -> None:
     """A bare repository: `main`, ten branches, a tag per 100 commits; repacked into one pack.
 
-    `bulk` times as many lines are changed by an edit, and more of them is said for the first time.
-    `files`: what the first commit brings, by name their lines; up to five of them are changed then.
     `large_bytes`: about the size of each of three large files, if there are to be any.
     """
     subprocess.run(
@@ -53,38 +33,13 @@ def generate(
     )
     assert process.stdin is not None
     large = _LargeFiles(seed, large_bytes) if large_bytes else None
-    for piece in _stream(commits, random.Random(seed), bulk, files or {}, large):
+    for piece in _stream(commits, random.Random(seed), large):
         process.stdin.write(piece)
     process.stdin.close()
     assert process.wait() == 0
-    window = 8 if bulk > 1 else 20  # large edits: it takes long, and finds no better deltas
-    repack = ("repack", "-adfq", "--depth=50", f"--window={window}")
+    repack = ("repack", "-adfq", "--depth=50", "--window=20")
     for command in (repack, ("pack-refs", "--all")):
         subprocess.run(["git", "--git-dir", str(path), *command], check=True)
-
-
-def generated(kind: str, folder: Path) -> Path:
-    """The repository of that name in `COMMITS` or `BULKY`, made in `folder` unless it is there."""
-    path = folder / f"generated-{kind}.git"
-    if not path.exists():
-        new = path.with_suffix(".new")
-        if kind in WIDE:
-            generate(new, WIDE[kind], seed=7, files=_wide(random.Random(7)))
-        elif kind in LARGE_FILES:
-            generate(new, LARGE_FILES[kind], seed=7, large_bytes=800_000)
-        else:
-            commits, bulk = BULKY[kind] if kind in BULKY else (COMMITS[kind], 1)
-            generate(new, commits, seed=7, bulk=bulk)
-        new.rename(path)
-    return path
-
-
-def _wide(chance: random.Random) -> dict[str, list[str]]:
-    names = [f"file{number}.c" for number in range(_WIDE_FILES)]
-    names += [
-        f"part{folder}/file{number}.c" for folder in range(_WIDE_FOLDERS) for number in range(5)
-    ]
-    return {name: [_line(chance, 1) for _ in range(chance.randrange(20, 200))] for name in names}
 
 
 class _LargeFiles:
@@ -94,7 +49,7 @@ class _LargeFiles:
     def __init__(self, seed: int, size: int) -> None:
         self._chance = random.Random(seed)
         self._packages = [self._package() for _ in range(size // 250)]
-        self._notes = [_line(self._chance, 2) for _ in range(size // 300)]
+        self._notes = [_line(self._chance, is_unique=True) for _ in range(size // 300)]
         self._assets = [self._asset(size // 16) for _ in range(8)]
 
     def changed(self, number: int) -> Iterator[tuple[str, str]]:
@@ -106,7 +61,7 @@ class _LargeFiles:
                 packages.insert(chance.randrange(len(packages)), self._package())
             yield "package-lock.json", "".join(packages)
         if number % 20 == 1:
-            self._notes[:0] = [_line(chance, 2) for _ in range(20)]
+            self._notes[:0] = [_line(chance, is_unique=True) for _ in range(20)]
             yield "CHANGELOG.md", "".join(self._notes)
         if number % 30 == 1:
             for place in chance.sample(range(len(self._assets)), 5):
@@ -127,11 +82,8 @@ class _LargeFiles:
         return "\\x" + self._chance.randbytes(size // 4).hex(" ").replace(" ", "\\x")
 
 
-def _stream(
-    commits: int, chance: random.Random, bulk: int, files: dict[str, list[str]],
-    large: _LargeFiles | None,
-) -> Iterator[bytes]:  # fmt: skip
-    first, edited_max = list(files), 5 if files else 2
+def _stream(commits: int, chance: random.Random, large: _LargeFiles | None) -> Iterator[bytes]:
+    files: dict[str, list[str]] = {}
     for number in range(1, commits + 1):
         author = f"Committer {number % 17} <c{number % 17}@example.org>"
         date = 1_500_000_000 + number * 600
@@ -143,12 +95,11 @@ def _stream(
             yield f"from :{number - 1}\n".encode()
         if number > 20 and number % 10 == 0:
             yield f"merge :{number - chance.randrange(3, 15)}\n".encode()
-        for name in first or _changed(files, chance, bulk, edited_max):
+        for name in _changed(files, chance):
             text = "".join(files[name]).encode()
             yield f"M 644 inline {name}\ndata {len(text)}\n".encode() + text + b"\n"
         for name, content in large.changed(number) if large else ():
             yield f"M 644 inline {name}\ndata {len(content)}\n{content}\n".encode()
-        first = []
         if number % 100 == 0:
             note = f"release {number}\n"
             yield f"tag v{number}\nfrom :{number}\ntagger {author} {date} +0000\n".encode()
@@ -158,30 +109,28 @@ def _stream(
         yield f"reset refs/heads/topic-{branch}\nfrom :{oldest}\n\n".encode()
 
 
-def _changed(
-    files: dict[str, list[str]], chance: random.Random, bulk: int, edited_max: int
-) -> list[str]:
+def _changed(files: dict[str, list[str]], chance: random.Random) -> list[str]:
     """Edits one or a few files in place, or makes a new one now and then."""
     if len(files) < 40 or chance.random() < 0.04:
         depth = chance.randrange(1, 4)
         folders = "/".join(f"part{chance.randrange(6)}" for _ in range(depth))
         name = f"{folders}/file{len(files)}.py"
-        files[name] = [_line(chance, bulk) for _ in range(chance.randrange(20, 300))]
+        files[name] = [_line(chance) for _ in range(chance.randrange(20, 300))]
         return [name]
-    names = chance.sample(sorted(files), chance.randrange(1, edited_max + 1))
+    names = chance.sample(sorted(files), chance.randrange(1, 3))
     for name in names:
         lines = files[name]
         for _ in range(chance.randrange(1, 4)):
             place = chance.randrange(len(lines))
-            lines[place : place + chance.randrange(3) * bulk] = [
-                _line(chance, bulk) for _ in range(chance.randrange(1, 5) * bulk)
+            lines[place : place + chance.randrange(3)] = [
+                _line(chance) for _ in range(chance.randrange(1, 5))
             ]
             del lines[_LINES_MAX:]
     return names
 
 
-def _line(chance: random.Random, bulk: int) -> str:
+def _line(chance: random.Random, *, is_unique: bool = False) -> str:
     words = chance.choices(_WORDS, k=7)
-    if bulk > 1:
+    if is_unique:
         words[3] = f"name_{chance.getrandbits(96):024x}"
     return "    " * chance.randrange(4) + " ".join(words) + "\n"

@@ -2,15 +2,13 @@
 
     PYTHONPATH=tests python -m bench.listeners [ROW...] [--mib 128] [--large 8] [--small 60]
 
-Needs `make clients` for nginx, and for the row `git` Debian's `fcgiwrap` in PATH. Large clones are
-only drained. Small clones are those of the real git, with its handshake and all its requests.
+Needs `make clients` for nginx. Large clones are only drained. Small clones are those of the real
+git, with its handshake and all its requests.
 """
 
 import argparse
-import contextlib
 import os
 import random
-import re
 import ssl
 import statistics
 import subprocess
@@ -20,25 +18,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support.demo import Demo
-from support.git import ENVIRONMENT, WorkTree, git
+from support.git import WorkTree, git
 from support.nginx import running_nginx, shipped_server
 from support.other_clients import ten_commits
 from support.ssh import make_key, ssh_command, with_key
 from support.waiting import eventually
 
+from bench.background import Idleness
 from bench.raw_fetch import Target, fetch_request
-from bench.serving_bench import Idleness
 
 _MIB = 1 << 20
-_BACKEND = """location / {{
-    fastcgi_pass unix:{root}/cgi; fastcgi_buffering off;
-    fastcgi_buffer_size 256k; fastcgi_buffers 4 256k;
-    fastcgi_param SCRIPT_FILENAME {root}/backend;
-    fastcgi_param GIT_PROJECT_ROOT {root}; fastcgi_param GIT_HTTP_EXPORT_ALL 1;
-    fastcgi_param PATH_INFO $uri; fastcgi_param QUERY_STRING $query_string;
-    fastcgi_param REQUEST_METHOD $request_method; fastcgi_param CONTENT_TYPE $content_type;
-    fastcgi_param CONTENT_LENGTH $content_length;
-}} }}"""
 
 
 class Bench:
@@ -55,7 +44,7 @@ class Bench:
             work.git("push", demo.url("n1", work.path.name), "main", timeout_s=600)
         self.large, self.small = (fetch_request([work.head()]) for work in (large, small))
 
-    def row(self, name, base, nginx=None, *, server=None, drain=None):
+    def row(self, name, base, nginx=None, *, drain=None):
         """Prints MiB and small clones for each CPU second of the server, and of nginx."""
         certificate = (nginx or self.nginx).certificate
         tls = ssl.create_default_context(cafile=certificate) if "https:" in base else None
@@ -74,7 +63,7 @@ class Bench:
             return 1
 
         def used():
-            return [server() if server else _cpu_s(edge), *([_cpu_s(nginx.pid)] if nginx else [])]
+            return [_cpu_s(edge), *([_cpu_s(nginx.pid)] if nginx else [])]
 
         cells = []
         for work, count in ((large, self.arguments.large), (small, self.arguments.small)):
@@ -112,32 +101,6 @@ def ssh(bench):
         return len(done.stdout)
 
     bench.row("ssh", f"{address}/", drain=drain)
-
-
-def backend(bench):
-    root, programs = bench.root, git("--exec-path").stdout.strip()
-    server = shipped_server("").partition("location /")[0]
-    server += _BACKEND.format(root=root)
-    # fcgiwrap does not wait for its children, so its own account lacks their time.
-    script = f"#!/bin/bash\n{programs}/git-http-backend\ntimes >>{root}/times\n"
-    (root / "backend").write_text(script)
-    (root / "backend").chmod(0o700)
-
-    def used():
-        of_children = "".join((root / "times").read_text().splitlines()[1::2])
-        times = re.findall(r"(\d+)m([\d.]+)s", of_children)
-        return _cpu_s(cgi.pid) + sum(60 * int(minutes) + float(s) for minutes, s in times)
-
-    (root / "git").mkdir()
-    with (
-        subprocess.Popen(["fcgiwrap", "-s", f"unix:{root}/cgi"], env=ENVIRONMENT) as cgi,
-        contextlib.ExitStack() as stack,
-    ):
-        stack.callback(cgi.kill)
-        nginx = stack.enter_context(running_nginx(root / "git", server))
-        eventually((root / "cgi").exists)
-        base = f"https://{nginx.address}/"
-        bench.row("git", base, nginx, server=used)
 
 
 def cold(bench):
@@ -182,7 +145,7 @@ def tls(bench):
 
 
 # `tls` comes last, because it changes the node's listener.
-ROWS = {"plain": plain, "nginx": proxied, "ssh": ssh, "git": backend, "cold": cold, "tls": tls}
+ROWS = {"plain": plain, "nginx": proxied, "ssh": ssh, "cold": cold, "tls": tls}
 
 
 def main():

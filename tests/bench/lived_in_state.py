@@ -14,8 +14,8 @@ from released.mixed import MixedDemo
 from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
-from bench.raw_fetch import PATIENCE_S, Target, exact_cpu_seconds
-from bench.serving_bench import NO_CACHE, settle
+from bench.background import settle
+from bench.raw_fetch import NO_CACHE, PATIENCE_S, Target, exact_cpu_seconds
 
 _SETTINGS = "-c", "gc.auto=0", "-c", "pack.threads=1", "-c", "http.postBuffer=100m"
 _UNPACKED_PUSHES = 200  # git repacks before the last so many

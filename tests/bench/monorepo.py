@@ -27,9 +27,19 @@ from support.demo import Demo, free_base_port
 from support.repositories.packing import PackWriter, git_bytes, object_id
 
 import quorepo
+from bench.background import underived
+from bench.git_peer import CAREFUL
+from bench.histories import lines_of
 from bench.linux_like import generate
-from bench.raw_fetch import PATIENCE_S, anonymous_bytes, family, fetch_request, measure
-from bench.serving_bench import Bench, Results, configure, lines_of, underived
+from bench.raw_fetch import (
+    PATIENCE_S,
+    Target,
+    anonymous_bytes,
+    cpu_seconds,
+    family,
+    fetch_request,
+    measure,
+)
 from bench.streaming_peer import StreamingPeer
 from quorepo.storage.packs.packfile import BLOB
 
@@ -65,17 +75,24 @@ def _wait_until(condition):
 class Steps:
     """Each public method is a step, and returns its row."""
 
-    def __init__(self, bench, refs, has_git):
-        self._bench, self._demo, self._root, self._refs = bench, bench.demo, bench.root, refs
-        self._ours, theirs = bench.targets("linux", plain=False)
-        self._theirs, self._repository = theirs if has_git else None, bench.peer_path("linux")
+    def __init__(self, root, demo, peer, refs, has_git):
+        self._root, self._demo, self._refs = root, demo, refs
+        self._ours, self._repository = self._on_node("linux"), root / "peer/linux.git"
+        theirs = Target("git", peer.url("linux.git"), lambda: cpu_seconds([peer.pid], own=False))
+        self._theirs = theirs if has_git else None
         self._main, self._last = refs["refs/heads/main"], max(self._demo.nodes)
+
+    def _on_node(self, name):
+        """Returns a repository at n1, with the CPU of the nodes that run now."""
+        pids = [node.pid for node in self._demo.nodes.values()]
+        url = self._demo.url("n1", f"bench/{name}")
+        return Target("quorepo", url, lambda: sum(cpu_seconds(family(pid)) for pid in pids))
 
     def _terms(self):
         return sum(group["term"] for group in self._demo.status(timeout_s=120)["groups"])
 
     def _watch(self, ended):
-        small, largest, slowest = self._bench.ours("n1", "small"), 0, 0.0
+        small, largest, slowest = self._on_node("small"), 0, 0.0
         while True:
             content, writer, began = uuid.uuid4().bytes, PackWriter(), time.monotonic()
             writer.whole(BLOB, content)
@@ -90,7 +107,7 @@ class Steps:
     def _row(self, work, with_git=False):
         peer = with_git and self._theirs  # first, because a node works on after its answer
         theirs = peer and measure(peer, lambda: work(peer))
-        terms, ended, ours = self._terms(), threading.Event(), self._bench.ours("n1", "linux")
+        terms, ended, ours = self._terms(), threading.Event(), self._on_node("linux")
         with ThreadPoolExecutor() as threads:
             watch = threads.submit(self._watch, ended)
             try:
@@ -123,7 +140,8 @@ class Steps:
 
     def push(self):
         git("init", "--quiet", "--bare", "--initial-branch=main", str(self._repository))
-        configure(self._repository)
+        for key, value in {**CAREFUL, "uploadpack.allowFilter": "true"}.items():
+            git("config", key, value, cwd=self._repository)
         updates = [(_NOBODY, oid, name) for name, oid in self._refs.items()]
         return self._row(lambda to: to.push(updates, self._root / "source.pack"), with_git=True)
 
@@ -240,7 +258,7 @@ def main():
         options += ["--set", "imports.allow_http=true", "--set", "imports.allow_private=true"]
         demo = Demo(root / "demo", *options, nodes=asked.nodes, base_port=kept["port"])
         with demo, StreamingPeer(root / "peer") as peer:
-            run = Steps(Bench(root, demo, peer, 1, Results()), kept["refs"], not asked.without_git)
+            run = Steps(root, demo, peer, kept["refs"], not asked.without_git)
             for step in group:
                 kept["rows"][step] = row = getattr(run, step)()
                 notes.write_text(json.dumps(kept))

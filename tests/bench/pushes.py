@@ -20,9 +20,9 @@ from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide
 from support.repositories.packing import git_bytes
 
-from bench.new_fetches import behind
+from bench.background import settle
+from bench.histories import behind, lines_of
 from bench.raw_fetch import Target, exact_cpu_seconds, packet
-from bench.serving_bench import lines_of, settle
 
 _ZERO = "0" * 40
 _MAIN = "refs/heads/main"
@@ -67,7 +67,7 @@ def prepare(client):
     for commits, count in (500, 1), (20, 8), (1, 40):
         pushes = []
         for _ in range(count):
-            old = at + behind(client, line[at:], commits)
+            old = at + behind(client, line[at:], commits, spare=8)
             pushes.insert(0, _push(client, line[old], line[at]))
             at = old
         rows.insert(0, (f"{commits} commits" if commits > 1 else "1 commit", pushes))

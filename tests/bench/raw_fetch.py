@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import hashlib
 import http.client
 import io
 import itertools
@@ -15,7 +14,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from io import BufferedReader
 from pathlib import Path
 from typing import BinaryIO
@@ -24,8 +23,8 @@ from urllib.parse import SplitResult, unquote, urlsplit
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _READ_BYTES = 1 << 20
 PATIENCE_S = 4 * 3600  # a server is silent while it checks a push
-_NO_OBJECTS = b"PACK" + (2).to_bytes(4, "big") + (0).to_bytes(4, "big")
-EMPTY_PACK = _NO_OBJECTS + hashlib.sha1(_NO_OBJECTS, usedforsecurity=False).digest()
+# Options of a demo whose nodes compute every answer.
+NO_CACHE = "--set=limits.fetch_cache_bytes_max=0", "--set=limits.fetch_replies_bytes_max=0"
 
 
 class WrongAnswer(Exception):
@@ -60,7 +59,6 @@ class Target:
     name: str
     url: str
     cpu_s: Callable[[], float]
-    memory_bytes: Callable[[], int] = field(default=lambda: 0)
     tls: ssl.SSLContext | None = None  # for fetches from an https URL
 
     def post(self, body: bytes, keep: Path | None = None) -> int:
@@ -93,10 +91,6 @@ class Target:
         assert b"unpack ok\n" in report, report[:500]
         assert report.count(b"ok refs/") == len(updates), report[:500]
         return len(report)
-
-    def create_refs(self, refs: dict[str, str]) -> None:
-        """One push of new refs to objects that are there; git's client takes minutes for many."""
-        self.push([("0" * 40, oid, name) for name, oid in refs.items()], EMPTY_PACK)
 
     def _exchange(
         self, method: str, what: str, headers: dict[str, str], body: bytes, keep: Path | None
@@ -306,23 +300,3 @@ def anonymous_bytes(pids: Sequence[int]) -> int:
         except FileNotFoundError, ProcessLookupError:
             continue
     return total
-
-
-def peak_memory(target: Target, work: Callable[[], object], interval_s: float = 0.005) -> int:
-    """Bytes above idle while `work` runs, and at its end."""
-    idle = peak = target.memory_bytes()
-    done = threading.Event()
-
-    def look() -> None:
-        nonlocal peak
-        while not done.wait(interval_s):
-            peak = max(peak, target.memory_bytes())
-
-    watcher = threading.Thread(target=look)
-    watcher.start()
-    try:
-        work()
-    finally:
-        done.set()
-        watcher.join()
-    return max(peak, target.memory_bytes()) - idle

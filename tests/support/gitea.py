@@ -9,6 +9,7 @@ import base64
 import getpass
 import json
 import secrets
+import ssl
 import subprocess
 import urllib.request
 from pathlib import Path
@@ -29,7 +30,7 @@ I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
 [server]
 HTTP_ADDR = 127.0.0.1
 HTTP_PORT = {port}
-ROOT_URL = http://127.0.0.1:{port}/
+ROOT_URL = {origin}/
 DISABLE_SSH = true
 LFS_START_SERVER = true
 [database]
@@ -42,9 +43,15 @@ DEFAULT_PUSH_CREATE_PRIVATE = false
 [cron.update_checker]
 ENABLED = false
 """
+_TLS = "[server]\nPROTOCOL = https\nCERT_FILE = {}\nKEY_FILE = {}\n"
 
 
-def _program() -> Path:
+def _trusting(certificate: Path) -> urllib.request.OpenerDirector:
+    https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=certificate))
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
+
+
+def program() -> Path:
     prefix = cache_folder() / f"gitea-{VERSION}"
     if not (prefix / "bin/gitea").exists():
         channel = "--override-channels", "--channel", "conda-forge"
@@ -54,19 +61,28 @@ def _program() -> Path:
 
 
 class Gitea:
-    """A context manager. It goes on with the data that `directory` has."""
+    """A context manager. It continues with the data that `directory` has.
 
-    def __init__(self, directory: Path) -> None:
+    `settings` are more lines of app.ini. With `tls`, a certificate and its key, it serves HTTPS.
+    """
+
+    def __init__(
+        self, directory: Path, settings: str = "", tls: tuple[Path, Path] | None = None
+    ) -> None:
         self._directory = directory
         self._port = free_base_port(1)
         self._token = ""
+        self._scheme = "https" if tls else "http"
+        self._settings = settings + (_TLS.format(*tls) if tls else "")
+        self._opener = _trusting(tls[0]) if tls else _DIRECT
 
     def __enter__(self) -> Gitea:
         is_new = not self._directory.exists()
         self._directory.mkdir(exist_ok=True)
         settings = self._directory / "app.ini"
-        settings.write_text(_SETTINGS.format(user=getpass.getuser(), port=self._port))
-        gitea = [str(_program()), "--work-path", str(self._directory), "--config", str(settings)]
+        common = _SETTINGS.format(user=getpass.getuser(), port=self._port, origin=self.origin)
+        settings.write_text(common + self._settings)
+        gitea = [str(program()), "--work-path", str(self._directory), "--config", str(settings)]
         environment = {"PATH": ENVIRONMENT["PATH"], "HOME": str(self._directory)}
         environment["USER"] = getpass.getuser()
 
@@ -101,8 +117,12 @@ class Gitea:
         return self._process.pid
 
     @property
+    def token(self) -> str:
+        return self._token
+
+    @property
     def origin(self) -> str:
-        return f"http://127.0.0.1:{self._port}"
+        return f"{self._scheme}://127.0.0.1:{self._port}"
 
     def api(self, method: str, path: str, **body: object) -> Any:
         """Calls the API as the admin. Only a password may manage tokens."""
@@ -112,7 +132,7 @@ class Gitea:
         request = urllib.request.Request(
             f"{self.origin}/api/v1/{path}", json.dumps(body).encode(), headers, method=method
         )
-        with _DIRECT.open(request) as answer:
+        with self._opener.open(request) as answer:
             return json.loads(answer.read() or "null")
 
     def new_token(self, name: str, user: str = _USER) -> str:
@@ -122,16 +142,16 @@ class Gitea:
 
     def url(self, name: str, owner: str = _USER) -> str:
         """The first push creates the repository."""
-        return f"http://{_USER}:{self._token}@127.0.0.1:{self._port}/{owner}/{name}.git"
+        return f"{self._scheme}://{_USER}:{self._token}@127.0.0.1:{self._port}/{owner}/{name}.git"
 
     def page(self, name: str) -> str:
         """The front page of a repository."""
-        return f"http://127.0.0.1:{self._port}/{_USER}/{name}"
+        return f"{self.origin}/{_USER}/{name}"
 
     def folder(self, name: str) -> Path:
         """The bare repository."""
         return self._directory / f"data/gitea-repositories/{_USER}/{name}.git"
 
     def _serves(self) -> bool:
-        with _DIRECT.open(f"{self.origin}/api/healthz") as answer:
+        with self._opener.open(f"{self.origin}/api/healthz") as answer:
             return bool(answer.status == 200)

@@ -1,0 +1,89 @@
+"""The benchmark fails on wrong answers, judges limits, and keeps the rows of other parts."""
+
+import itertools
+
+import pytest
+from bench.raw_fetch import WrongAnswer
+from bench.suite import packs, report
+from bench.suite.costs import Side
+from bench.suite.limits import is_over
+from bench.suite.results import Results
+from bench.suite.rows import RATE, Recorder, Row, api_means
+from support.git import WorkTree
+
+
+def side(work, step_s=1):
+    """Returns a side whose clock advances by one step for each measurement."""
+    return Side("peer", work, itertools.count(0, step_s).__next__)
+
+
+def test_the_first_input_only_warms_up():
+    recorder = Recorder("reads", "large")
+    costs = recorder.compare("row", "abc", side(str.upper), side(str.upper, step_s=4))
+    assert costs[0].answers == ["B", "C"]
+    assert recorder.rows == [Row("reads", "large", "row", 500, "peer", 2000)]
+
+
+@pytest.mark.parametrize(
+    ("inputs", "ours", "failure"),
+    [("abc", str.lower, "WrongAnswer"), ("abc", int, "ValueError"), ("", str.upper, "LookupError")],
+)
+def test_a_wrong_answer_an_error_or_no_input_fails_only_that_row(inputs, ours, failure):
+    recorder = Recorder("reads", "large")
+    recorder.compare("API: first", inputs, side(ours), side(str.upper))
+    recorder.compare("second", "a", side(str.upper), side(str.upper))
+
+    first, second = recorder.rows
+    assert first.failure.startswith(failure)
+    assert first.ours is None
+    assert not second.failure
+    assert api_means(recorder.rows)[0].failure
+
+
+def test_the_mean_is_geometric_and_against_the_old_git():
+    rows = [
+        Row("reads", "large", "API: one", 8, "new", 1, old_git="old", old_gits=1),
+        Row("writes", "large", "API: two", 10, "new", 1, old_git="old", old_gits=20),
+        Row("pages", "large", "page: file", 100, "Gitea", 1),
+    ]
+    (mean,) = api_means(rows)
+    assert (mean.peer, mean.ratio) == ("old", pytest.approx(2))
+
+
+def test_a_goal_has_an_allowance_only_on_the_small_history():
+    assert is_over(Row("writes", "large", "API: merge", 20, "git", 10))
+    assert not is_over(Row("writes", "small", "API: merge", 20, "git", 10))
+
+
+def test_a_lower_rate_is_a_higher_cost():
+    assert Row("cluster", "", "three nodes: pushes", 10, "git", 40, RATE).ratio == 4
+
+
+def test_a_repeated_part_replaces_only_its_matching_rows(tmp_path):
+    a, b = Row("reads", "large", "a", 1.0), Row("reads", "large", "b", 1.0)
+    other = Row("reads", "small", "a", 1.0)
+    results = Results({}, [], [a, b, Row("reads", "large", "the rest", failure="error"), other])
+
+    new_a = Row("reads", "large", "a", 2.0)
+    results.replace("reads", "large", "^a", [new_a])
+    assert results.rows[:2] == [new_a, b]
+
+    results.replace("reads", "large", "", [a])
+    results.save(tmp_path / "figures.json")
+    assert Results.load(tmp_path / "figures.json").rows == [a, other]
+
+
+def test_the_pages_say_when_their_rows_are_missing():
+    pages = report.render(Results(Results.load().conditions))
+    assert "| failed |" in pages["README.md"]
+
+
+def test_a_truncated_pack_is_a_wrong_answer(tmp_path):
+    work = WorkTree(tmp_path)
+    work.commit("one")
+    work.git("repack", "-adq")
+    (pack,) = tmp_path.glob(".git/objects/pack/*.pack")
+
+    assert packs.count_objects(pack.read_bytes()) == 3
+    with pytest.raises(WrongAnswer):
+        packs.count_objects(pack.read_bytes()[:-1])
