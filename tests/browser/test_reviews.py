@@ -72,7 +72,7 @@ def test_prose_runs_from_right_to_left_and_the_code_around_it_does_not(visit, cl
         "הריצו את `git gc` כל 9 ימים.": ".9כgtcאר",
         'f(1, "חכו 30 שניות, ואז 9 דקות", 2)': "f1ד9ש30ח2)",
         "`g(א, 6, 8, ב)`  # עמוד 3": "gא68ב#3ע",
-        "מחיר 50 ₪ או 17$ בלבד": "ד17א₪5מ",
+        "מחיר 500 ₪ או 17$ בלבד": "ד17א₪5מ",
     }
     work, text = WorkTree(tmp_path / "work"), "".join(f"{line}\n" for line in lines)
     work.commit("Start", dict.fromkeys(("a.md", "a.txt"), text.replace("00", "50")))
