@@ -16,6 +16,7 @@ from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
 from quorepo.rpc.cli.common.platforms import (
+    buffer_output,
     escape_unencodable_output,
     explain_undecodable_input,
     use_unix_streams,
@@ -153,6 +154,7 @@ def main() -> None:
     forbid_core_dumps()  # a node's processes inherit this
     collect_seldom()
     use_unix_streams()
+    buffer_output()
     escape_unencodable_output()
     try:
         with explain_undecodable_input():

@@ -23,6 +23,18 @@ def require_linux(what: str = "this command", exit_code: int = EXIT_USAGE) -> No
         )
 
 
+def buffer_output() -> None:
+    """Gives standard output a line buffer if `PYTHONUNBUFFERED` has removed its buffer.
+
+    Python ignores a short write to an unbuffered stream, so a full disk would truncate the output
+    without an error.
+    """
+    old = sys.stdout
+    if isinstance(old, io.TextIOWrapper) and isinstance(old.buffer, io.RawIOBase):
+        file = io.BufferedWriter(old.buffer)
+        sys.stdout = io.TextIOWrapper(file, old.encoding, old.errors, line_buffering=True)
+
+
 def escape_unencodable_output() -> None:
     """Makes standard output escape the characters that the locale lacks, instead of failing."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":

@@ -1,5 +1,6 @@
 """What the command prints as a real process, with raw arguments and gRPC's own logging."""
 
+import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -51,3 +52,16 @@ def test_names_go_to_the_systems_resolver_unless_the_user_chooses_another(errors
     traced = {"host": "localhost", "GRPC_VERBOSITY": "INFO", "GRPC_TRACE": "cares_resolver"}
     assert "c-ares resolver" not in errors_of("repo", "list", **traced)
     assert "c-ares resolver" in errors_of("repo", "list", **traced, GRPC_DNS_RESOLVER="ares")
+
+
+def test_output_that_is_cut_short_fails_the_command_also_without_buffering(tmp_path):
+    with (tmp_path / "out").open("wb") as out:
+        done = subprocess.run(
+            ["sh", "-c", 'ulimit -f 1; exec "$0" -m quorepo --help', sys.executable],
+            stdout=out,
+            stderr=subprocess.PIPE,
+            env=os.environ | {"PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"},
+            check=False,
+        )
+    assert done.returncode != 0
+    assert b"File too large" in done.stderr
