@@ -111,7 +111,7 @@ def _sentence(*, with_latin: bool) -> re.Pattern[str]:
 
 def _isolated(found: re.Match[str]) -> str:
     text, before = found[0], found.string[max(0, found.start() - 3) : found.start()]
-    if found[1]:
+    if found[1] or not any(map(str.isalpha, text)):  # a list of Arabic digits is no sentence
         return isolate_phrases(text)
     if _compiled(_AFTER_LATIN).search(before):  # a left-to-right sentence only quotes these words
         return _isolate_clauses(text)

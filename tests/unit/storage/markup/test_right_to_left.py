@@ -33,6 +33,7 @@ def source(expected: str) -> str:
         '- ⟦AB C-5 D"E (FG 7), "AB CD" GH?⟧',
         "# ⟦AB 5⟧",
         "⟦AB, CD!⟧",
+        "x = ⟦١⟧, ⟦٢⟧",
         "⟦AB 50 ₪ CD 15$ EF⟧",
         "⟦50 € AB C-₪ 5 % DE⟧",
         "`mv ⟦AB⟧ 1 2` ⟦CD 5 EF ⟦[⟦A 1 B⟧](a.md)⟧⟧",
