@@ -63,7 +63,7 @@ class UnstoredTree(Struct):
 
 class VersionCache(dict[Hashable, list[Any]]):
     """Caches costly results: for blame, the origins of files' versions and the hunks between
-    them; for a listing of changed paths, its next pages."""
+    them; for a listing of changed paths, its next pages; for a log, the sources of renames."""
 
     items_held = 0
 
@@ -75,12 +75,19 @@ class Caches:
         """Creates empty caches, but takes over the costly results from `earlier`."""
         self.commits = CommitCache()
         self.trees: dict[bytes, Tree] = {}
-        self.tree_entries = 0
+        self.lookups: dict[tuple[bytes, bytes], tuple[bytes, bytes] | None] = {}  # by tree and path
+        self.tree_entries = 0  # the size of both
         self.versions: VersionCache = earlier.versions if earlier else VersionCache()
         self.plain_sizes: dict[bytes, int] = earlier.plain_sizes if earlier else {}
         self.unchanged_since: dict[bytes, dict[bytes, bytes]] = {}
         self.unchanged_commits = 0
         self.ancestors: dict[bytes, Ancestors] = {}
+
+    def make_room(self, entries: int) -> None:
+        """Counts what is about to be added to `trees` or `lookups`, and empties them if full."""
+        if self.tree_entries > _TREE_ENTRIES_CACHED_MAX:
+            self.trees, self.lookups, self.tree_entries = {}, {}, 0
+        self.tree_entries += entries
 
     def estimated_bytes(self) -> int:
         """Returns about how much memory the caches hold."""
@@ -221,11 +228,8 @@ class History:
                 raise self.wrong_kind(oid, kind, TREE)
             self.hold(_PARSED_FACTOR * len(content))
             tree = {name: (mode, entry) for mode, name, entry in self._findall(content)}
-            if caches.tree_entries > _TREE_ENTRIES_CACHED_MAX:
-                caches.trees = {}
-                caches.tree_entries = 0
+            caches.make_room(max(len(tree), len(content) // 100) + 4)  # names may be long
             caches.trees[oid] = tree
-            caches.tree_entries += max(len(tree), len(content) // 100) + 4  # names may be long
         return tree
 
     def is_wide(self, tree: bytes) -> bool:
@@ -301,6 +305,19 @@ class History:
             if found is None or not is_folder(found[0]):
                 return None
             found = self.named(found[1], name)
+        return found
+
+    def cached_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+        """Like `found_at`, but caches the result, for lookups that the next query will repeat."""
+        caches = self._caches
+        lookups = caches.lookups
+        if (tree, path) in lookups:
+            self.hold(_LOOKUP_BYTES + len(path))
+            return lookups[tree, path]
+
+        found = self.found_at(tree, path)
+        caches.make_room(len(path) // 100 + 2)
+        caches.lookups[tree, path] = found
         return found
 
     def same_at(

@@ -129,6 +129,8 @@ class _Walk:
         # Likewise for a single path: a closed pack, and the number of the object there.
         self._versions: dict[tuple[bytes, frozenset[bytes]], tuple[FirstParents, int]] = {}
         self._lines = lines_of(history) if query.paths else []
+        # Following looks up the path at every change, and each page walks from the tips again.
+        self._look_up = history.cached_at if query.follow else history.found_at
 
         self._passed: dict[FirstParents, bytearray] = {}  # flags by rank, where commits are skipped
         if not (query.exclusions or query.topological):
@@ -369,15 +371,20 @@ class _Walk:
     def _old_path(self, path: bytes, tree: bytes, parent: bytes) -> bytes:
         """Returns the path in `parent` of the file that `tree` has at `path`."""
         history, before = self._history, self._history.commit(parent).tree
-        was = history.found_at(before, path)
+        was = self._look_up(before, path)
         if was and not is_folder(was[0]):
             return path
-        now = history.found_at(tree, path)
+        now = self._look_up(tree, path)
         if now is None or is_folder(now[0]):
             return path
 
-        source = find_source(history, before, tree, path, RenameOptions())
-        return source.path if source else path
+        key = "renamed", before, tree, path
+        known: list[bytes] | None = history.recalled(key)
+        if known is None:
+            source = find_source(history, before, tree, path, RenameOptions())
+            known = [source.path if source else path]
+            history.keep(key, known, (len(path) + len(known[0])) // 100 + 1)  # paths may be long
+        return known[0]
 
     def _may_change(self, oid: bytes, paths: frozenset[bytes]) -> bool:
         """Whether the commit may differ from its first parent at the paths; True if unknown."""
@@ -419,5 +426,5 @@ class _Walk:
         if (oid, paths) not in self._entries:
             tree = self._history.commit(oid).tree
             # Sorted, because equal sets may have different orders.
-            self._entries[oid, paths] = [self._history.found_at(tree, one) for one in sorted(paths)]
+            self._entries[oid, paths] = [self._look_up(tree, one) for one in sorted(paths)]
         return self._entries[oid, paths]

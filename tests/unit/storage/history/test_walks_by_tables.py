@@ -24,7 +24,7 @@ from quorepo.storage.history import (
 from quorepo.storage.history.blame import blame
 from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.folder_commits import FolderCommits, LastCommitsOfEntries, Traced
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
@@ -307,6 +307,31 @@ def test_last_commits_and_the_log_of_a_file_read_few_trees(long, is_folder):
         else:
             assert count_commits(history, LogQuery((tip,), paths=(b"d/busy",))) == 301
     assert read.call_count < 20
+
+
+@pytest.mark.parametrize("topological", [False, True])
+def test_a_page_that_follows_renames_reads_nothing_that_the_earlier_ones_read(
+    tmp_path, topological
+):
+    commits = [commit(n, [n - 1] if n > 1 else [], put("d/old", f"{n}")) for n in range(1, 20)]
+    commits.append(commit(20, [19], "R d/old d/new\n"))
+    commits += [commit(n, [n - 1], put("d/new", f"{n}")) for n in range(21, 41)]
+    repository = stored(tmp_path / "r", commits)
+    objects, caches, kind = repository.objects, Caches(), type(repository.objects)
+    query = LogQuery(
+        (repository.oids[-1],), paths=(b"d/new",), follow=True, topological=topological
+    )
+    first = Log(query, 0, 35).answer(History(objects, caches))
+
+    with (
+        mock.patch.object(kind, "get_at", autospec=True, side_effect=kind.get_at) as read,
+        mock.patch.object(log_walk, "find_source", wraps=log_walk.find_source) as searched,
+    ):
+        second = Log(query, 35, 35).answer(History(objects, caches))
+
+    assert first.items + second.items == repository.oids[::-1]
+    assert read.call_count <= 2 * len(second.items)  # the root tree and the folder
+    assert not searched.called
 
 
 def tagged(history, folder, targets):
