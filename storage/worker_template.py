@@ -32,7 +32,7 @@ _PRELOADED: Final = (
     "quorepo.storage.verify.ingest_job",
     "quorepo.storage.maintenance.maintenance_jobs",
     "quorepo.storage.history.history_jobs",
-    "quorepo.storage.history.rule_jobs",
+    "quorepo.storage.history.rules.rule_jobs",
 )
 _PIPES: Final = 3  # standard input, output and error
 _REQUEST_BYTES_MAX: Final = 16

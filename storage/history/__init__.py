@@ -1,6 +1,7 @@
 """Read-only queries on the history of one repository at one revision.
 
-This package owns the choice of what answers each of them:
+`history_source.py` reads the objects, and each subject has a folder. `queries.py` and `streams.py`
+have the jobs that the API and the pages send to workers. What computes each answer:
 
 walks, counts, ancestry, merge bases: own walks over the derived commit graph (storage/git), which
     read 25,000 commits without inflating one and are right under any clock
@@ -16,5 +17,5 @@ refuses SHA-256 does not matter. Its own blame differs from git's in one file of
 lines to parents as git does, through renames too. `tests/unit/storage/history` holds all of it
 equal to C git's on random histories.
 
-Must not know refs, sockets or messages. Nothing here writes into a repository.
+Nothing here writes into a repository.
 """

@@ -9,13 +9,13 @@ import zlib
 from collections.abc import Iterator
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.changed_paths import Change, Side, changed_paths
-from quorepo.storage.history.commit_fields import fields_of
+from quorepo.storage.history.diff.changed_paths import Change, Side, changed_paths
+from quorepo.storage.history.diff.patches import file_patch, quoted
 from quorepo.storage.history.history_source import History, UnstoredTree
-from quorepo.storage.history.log_walk import LogQuery, commits_of
-from quorepo.storage.history.merge_base import merge_bases
-from quorepo.storage.history.patches import file_patch, quoted
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of
+from quorepo.storage.history.log.merge_base import merge_bases
 from quorepo.storage.history.queries import Comparison, Log
+from quorepo.storage.history.text.commit_fields import fields_of
 
 MAILS_WARNING = b"# A merge may change more than these patches show. Review the .diff instead.\n\n"
 _MAILS_MAX = 250

@@ -16,19 +16,19 @@ from msgspec.structs import replace
 
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.git.tables.fork_reach import RefValues
-from quorepo.storage.history import log_walk, merge_base
-from quorepo.storage.history.attributes import Attributes
-from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.checkup import Findings, check_everything
-from quorepo.storage.history.diverging import count_diverging
+from quorepo.storage.history.diff.changed_paths import Change, PathFilter, changed_paths
+from quorepo.storage.history.diff.patches import expect_patches, file_patch
+from quorepo.storage.history.diff.renames import RenameOptions, find_renames
+from quorepo.storage.history.files.attributes import Attributes
+from quorepo.storage.history.files.trees import LfsPointer, Listed, lfs_pointer, list_tree
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.letter_case import characters, find_in_any_case
-from quorepo.storage.history.patches import expect_patches, file_patch
-from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
-from quorepo.storage.history.renames import RenameOptions, find_renames
+from quorepo.storage.history.log import log_walk, merge_base
+from quorepo.storage.history.log.diverging import count_diverging
 from quorepo.storage.history.search import Match, Position, search
-from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
+from quorepo.storage.history.text.letter_case import characters, find_in_any_case
+from quorepo.storage.history.text.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy

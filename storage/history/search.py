@@ -11,12 +11,12 @@ from itertools import islice
 
 from msgspec import Struct
 
-from quorepo.storage.history.changed_paths import PathFilter
+from quorepo.storage.history.diff.changed_paths import PathFilter
+from quorepo.storage.history.diff.patches import is_binary
+from quorepo.storage.history.files.trees import list_tree
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.patches import is_binary
-from quorepo.storage.history.patterns import Match as Span
-from quorepo.storage.history.patterns import Pattern
-from quorepo.storage.history.trees import list_tree
+from quorepo.storage.history.text.patterns import Match as Span
+from quorepo.storage.history.text.patterns import Pattern
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.workers.cpu_time import CpuBudget
 

@@ -15,12 +15,13 @@ from typing import IO, Any, ClassVar
 from msgspec import Struct
 
 from quorepo.storage.errors import LimitExceeded, StorageFull
-from quorepo.storage.history.archive import write_archive
-from quorepo.storage.history.archive_files import Export
-from quorepo.storage.history.archive_lfs import LfsContents
-from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_lines
-from quorepo.storage.history.bundle import write_bundle
-from quorepo.storage.history.changed_paths import Change
+from quorepo.storage.history.archives.archive import write_archive
+from quorepo.storage.history.archives.archive_files import Export
+from quorepo.storage.history.archives.archive_lfs import LfsContents
+from quorepo.storage.history.archives.bundle import write_bundle
+from quorepo.storage.history.blame.blame import BlamedLines, BlameState, blame, count_lines
+from quorepo.storage.history.diff.changed_paths import Change
+from quorepo.storage.history.diff.patches import FilePatch, expect_patches, file_patch
 from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.history.patch_files import (
@@ -31,7 +32,6 @@ from quorepo.storage.history.patch_files import (
     too_large,
     whole_diff,
 )
-from quorepo.storage.history.patches import FilePatch, expect_patches, file_patch
 from quorepo.storage.history.queries import Comparison, DiffTotals
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode_in_child

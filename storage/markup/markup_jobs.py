@@ -9,7 +9,7 @@ import contextlib
 
 from msgspec import Struct
 
-from quorepo.storage.history.charsets import as_utf8, readable_charset
+from quorepo.storage.history.diff.charsets import as_utf8, readable_charset
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, code_html

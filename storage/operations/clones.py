@@ -13,11 +13,11 @@ import itertools
 from collections.abc import Iterator, Mapping
 
 from quorepo.storage.errors import Rejected
-from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
-from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.files.attributes import FILE_NAME, Attributes, Values
+from quorepo.storage.history.files.conversion import Conversion
+from quorepo.storage.history.files.trees import lfs_pointer, list_tree
 from quorepo.storage.history.history_source import History, is_folder, mode_number
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.trees import lfs_pointer, list_tree
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.verify.fsck_names import Name, classify_name

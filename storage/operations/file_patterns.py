@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.history.letter_case import characters
-from quorepo.storage.history.wildmatch import compile_wildcards, is_malformed
+from quorepo.storage.history.files.wildmatch import compile_wildcards, is_malformed
+from quorepo.storage.history.text.letter_case import characters
 from quorepo.storage.operations.portability import folded
 from quorepo.storage.verify.fsck_names import HFS_IGNORED
 

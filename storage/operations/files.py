@@ -12,12 +12,12 @@ import re
 from collections.abc import Sequence
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
-from quorepo.storage.history.attributes import FILE_NAME, Attributes
-from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.files.attributes import FILE_NAME, Attributes
+from quorepo.storage.history.files.conversion import Conversion
+from quorepo.storage.history.files.trees import list_tree
 from quorepo.storage.history.history_source import mode_number
-from quorepo.storage.history.lfs_jobs import names_other_server
+from quorepo.storage.history.lfs.lfs_jobs import names_other_server
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.trees import list_tree
 from quorepo.storage.lfs_pointer import Pointer, parse_pointer
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.edited_tree import Entry, encode_tree

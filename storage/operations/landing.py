@@ -21,10 +21,10 @@ from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.log.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.rule_jobs import NewPack, with_new
-from quorepo.storage.history.signed_commits import Signer, signature_problem
+from quorepo.storage.history.rules.rule_jobs import NewPack, with_new
+from quorepo.storage.history.rules.signed_commits import Signer, signature_problem
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents

@@ -17,12 +17,12 @@ from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.history.commit_text import commit_text
-from quorepo.storage.history.encodings import in_utf8
-from quorepo.storage.history.log_walk import LogQuery, commits_of
-from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of
+from quorepo.storage.history.log.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.signed_commits import is_by_server
+from quorepo.storage.history.rules.signed_commits import is_by_server
+from quorepo.storage.history.text.commit_text import commit_text
+from quorepo.storage.history.text.encodings import in_utf8
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings

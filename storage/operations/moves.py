@@ -12,9 +12,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.diff.changed_paths import Change, Side
+from quorepo.storage.history.diff.similarity import SCORE_MAX, Similarity
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.read_budget import TooMuchWork
 

@@ -13,9 +13,9 @@ from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import Commit, parse_commit
-from quorepo.storage.history.changed_paths import Change, changed_paths
+from quorepo.storage.history.diff.changed_paths import Change, changed_paths
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.signed_commits import Signer
+from quorepo.storage.history.rules.signed_commits import Signer
 from quorepo.storage.operations.edited_tree import EditedTree
 from quorepo.storage.packs.object_ids import detecting_hasher
 from quorepo.storage.packs.pack_set import PackSet

@@ -15,9 +15,9 @@ from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.git.builder.reached_job import Reached
 from quorepo.storage.git.tables.fork_reach import RefValues, Without
 from quorepo.storage.history.history_jobs import cached_history
-from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.history.log.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.signed_commits import Signer
+from quorepo.storage.history.rules.signed_commits import Signer
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.carried_edits import FileRule

@@ -20,8 +20,8 @@ from email.errors import MissingHeaderBodySeparatorDefect
 from email.message import Message
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.history.encodings import in_utf8
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.history.text.encodings import in_utf8
 from quorepo.storage.operations.patch_text import RULE, FilePatch, file_patches
 
 _DAMAGED = "its headers or its MIME parts are damaged"

@@ -11,8 +11,8 @@ import unicodedata
 from collections.abc import Iterator
 
 from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree, is_folder
-from quorepo.storage.history.letter_case import characters
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.history.text.letter_case import characters
 
 _WARNINGS_MAX = 5  # they are stored in the log
 _PATH_CHARACTERS_MAX = 259  # MAX_PATH without the NUL; the clone's own folder takes some more

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable, Iterator
 
-from quorepo.storage.history.letter_case import characters
+from quorepo.storage.history.text.letter_case import characters
 from quorepo.storage.operations.portability import NOT_UTF8, fault_on_windows, folded
 
 FETCHED = (b"refs/heads/", b"refs/tags/")

@@ -16,9 +16,9 @@ from quorepo.storage.errors import Rejected
 from quorepo.storage.git.objects.tree_deltas import Entry
 from quorepo.storage.git.objects.tree_entries import TreeEntries, sort_of
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.history.file_versions import Conflict, File, FileVersions, Version
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.rule_jobs import NewPack, new_commits, open_with_new
+from quorepo.storage.history.lfs.file_versions import Conflict, File, FileVersions, Version
+from quorepo.storage.history.rules.rule_jobs import NewPack, new_commits, open_with_new
 from quorepo.storage.operations.file_patterns import FilePatterns, Kind
 from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.packs.packfile import BLOB, TREE

@@ -16,10 +16,10 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence, Set
 
 from quorepo.storage.errors import Rejected
-from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
-from quorepo.storage.history.commit_text import commit_text
+from quorepo.storage.history.diff.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log_walk import LogQuery, commits_of
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of
+from quorepo.storage.history.text.commit_text import commit_text
 from quorepo.storage.operations.conflicts import Conflict, named
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.edited_tree import Entry

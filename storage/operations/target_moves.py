@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from posixpath import basename, dirname, join
 
-from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
+from quorepo.storage.history.diff.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.history_source import History
 from quorepo.storage.operations.moves import (
     Move,

@@ -11,8 +11,8 @@ import functools
 from collections.abc import Mapping, Sequence
 
 from quorepo.storage.errors import InvalidArgument, Rejected
-from quorepo.storage.history.attributes import Attributes
-from quorepo.storage.history.changed_paths import Side
+from quorepo.storage.history.diff.changed_paths import Side
+from quorepo.storage.history.files.attributes import Attributes
 from quorepo.storage.history.history_source import is_folder
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal

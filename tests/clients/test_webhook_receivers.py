@@ -129,7 +129,7 @@ def test_the_links_of_a_push_open_its_pages(told, node, old, new, page):
 
 @pytest.mark.parametrize("limit", ["_COMMITS_MAX", "_PATH_BYTES_MAX"])
 def test_a_large_push_lists_no_files(told, monkeypatch, limit):
-    monkeypatch.setattr(f"quorepo.storage.history.pushed_commits.{limit}", 1)
+    monkeypatch.setattr(f"quorepo.storage.history.outbound.pushed_commits.{limit}", 1)
     assert told("first", "main~")[0]["commits"] == []
 
 

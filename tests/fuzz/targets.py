@@ -29,9 +29,9 @@ from quorepo.storage.git.protocol.pktline import PACKET_BYTES_MAX, encode
 from quorepo.storage.git.protocol.receive_pack import ReceivePackParser
 from quorepo.storage.git.signatures import signature_formats
 from quorepo.storage.git.signatures.commit_signatures import with_signature
-from quorepo.storage.history.commit_fields import fields_of, trailers
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.signed_commits import signature_problem
+from quorepo.storage.history.rules.signed_commits import signature_problem
+from quorepo.storage.history.text.commit_fields import fields_of, trailers
 from quorepo.storage.lfs_pointer import parse_pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.new_objects import NewObjects

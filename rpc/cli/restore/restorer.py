@@ -35,7 +35,7 @@ from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.git.protocol.refnames import check_new_name
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.history.misnamed_refs import misnamed, misnamed_warning
+from quorepo.storage.history.rules.misnamed_refs import misnamed, misnamed_warning
 from quorepo.storage.maintenance.consolidate import merge_packs
 from quorepo.storage.operations.portable_refs import unportable_warning
 from quorepo.storage.packs.pack_set import PackSet

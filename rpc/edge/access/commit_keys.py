@@ -28,7 +28,7 @@ from quorepo.storage.git.signatures.signature_formats import (
     signer_of,
     ssh_key_id,
 )
-from quorepo.storage.history.signed_commits import Keyring, ListSigners, Signer
+from quorepo.storage.history.rules.signed_commits import Keyring, ListSigners, Signer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.worker_pool import WorkerPool
 

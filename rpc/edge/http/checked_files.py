@@ -25,8 +25,8 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.caches import BytesCache
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.history.archive_lfs import damaged_lfs_file
-from quorepo.storage.history.charsets import charset_of
+from quorepo.storage.history.archives.archive_lfs import damaged_lfs_file
+from quorepo.storage.history.diff.charsets import charset_of
 from quorepo.storage.objectformat import Hash
 from quorepo.storage.packs.fast_zlib import zlib
 from quorepo.storage.packs.pack_set import healed_ns

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.git.builder.pack_reached import PackReached
-from quorepo.storage.history.lfs_jobs import FindPointers
+from quorepo.storage.history.lfs.lfs_jobs import FindPointers
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import admitted
 from quorepo.storage.workers.worker_pool import WorkerPool

@@ -24,8 +24,8 @@ from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.history.lfs_jobs import FindPointers
-from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.history.lfs.lfs_jobs import FindPointers
+from quorepo.storage.history.rules.rule_jobs import NewPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.operation_jobs import CommitFiles, Made
 from quorepo.storage.workers.worker_pool import WorkerPool

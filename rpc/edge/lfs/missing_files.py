@@ -7,7 +7,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.lfs_jobs import AllPointers, FoundPointer
+from quorepo.storage.history.lfs.lfs_jobs import AllPointers, FoundPointer
 
 
 async def missing_files(

@@ -31,8 +31,8 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
-from quorepo.storage.history.lfs_jobs import FindPointers
-from quorepo.storage.history.mirror_jobs import StepsTo, TipsBeyond
+from quorepo.storage.history.lfs.lfs_jobs import FindPointers
+from quorepo.storage.history.outbound.mirror_jobs import StepsTo, TipsBeyond
 from quorepo.storage.history.queries import Forced
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.jobs import Job

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.imports.source_messages import (
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.mirrors.records import UNCOUNTED, MirrorOutcome
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.history.lfs_jobs import FindServedPointers, FoundPointer, UsesOwnServer
+from quorepo.storage.history.lfs.lfs_jobs import FindServedPointers, FoundPointer, UsesOwnServer
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool

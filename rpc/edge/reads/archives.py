@@ -15,11 +15,11 @@ from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.history import queries, streams
-from quorepo.storage.history.archive_files import Export, may_substitute
-from quorepo.storage.history.archive_lfs import LfsContents
-from quorepo.storage.history.commit_names import Refs
-from quorepo.storage.history.commit_text import person_and_date
+from quorepo.storage.history.archives.archive_files import Export, may_substitute
+from quorepo.storage.history.archives.archive_lfs import LfsContents
+from quorepo.storage.history.archives.commit_names import Refs
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.text.commit_text import person_and_date
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _FEW_REFS = 1000
@@ -31,7 +31,7 @@ class Archive:
     """A request for a tar or zip archive of the files of `revision` below `folder`.
 
     If `paths` is not empty, the archive has only the files at or below those paths. `kind` is one
-    of the formats in `storage/history/archive.py`.
+    of the formats in `storage/history/archives/archive.py`.
 
     The `.gitattributes` of the whole revision apply. If `is_own_tree` is set, the folder is instead
     archived as a tree without a commit, as in `git archive REVISION:FOLDER`.

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.caches import trim
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
-from quorepo.storage.history.blame import BlameInterrupted, BlameState
+from quorepo.storage.history.blame.blame import BlameInterrupted, BlameState
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.streams import (

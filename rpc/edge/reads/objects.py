@@ -13,9 +13,9 @@ from dulwich.objects import parse_tree
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
-from quorepo.storage.history.commit_text import CommitText, commit_text
-from quorepo.storage.history.excerpts import ShortCommit
 from quorepo.storage.history.history_source import History, is_folder, mode_number
+from quorepo.storage.history.text.commit_text import CommitText, commit_text
+from quorepo.storage.history.text.excerpts import ShortCommit
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import ObjectTooLarge
 from quorepo.storage.workers.excerpts import excerpt, whole

@@ -22,7 +22,7 @@ from quorepo.storage.errors import InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.git.protocol.fetch_answer import BAND_ERROR, sideband
 from quorepo.storage.git.protocol.pktline import FLUSH, PktLineReader, encode
 from quorepo.storage.history import streams
-from quorepo.storage.history.archive import FORMATS
+from quorepo.storage.history.archives.archive import FORMATS
 
 _ACK = encode(b"ACK\n") + FLUSH
 _BAND_DATA = 1

@@ -130,7 +130,7 @@ def _letters(words: list[str]) -> int:
 
 def _changed(old: list[str], new: list[str]) -> tuple[set[int], set[int]]:
     """Returns the positions of the words that only the old side has, and only the new side."""
-    from quorepo.storage.history.hunks import hunks  # loads pygit2, which is slow
+    from quorepo.storage.history.diff.hunks import hunks  # loads pygit2, which is slow
 
     def as_lines(words: list[str]) -> bytes:
         return "".join(word.removesuffix("\n") + "\n" for word in words).encode()

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from quorepo.storage.history.commit_fields import fields_of
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.text.commit_fields import fields_of
 from quorepo.storage.workers.excerpts import start_of
 
 _READ_BYTES_MAX = 64 * 1024

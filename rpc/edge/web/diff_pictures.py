@@ -7,8 +7,8 @@ from typing import NamedTuple
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.web.spots import PICTURE_BYTES_MAX, picture_type_of
-from quorepo.storage.history.changed_paths import Side
-from quorepo.storage.history.diff_pages import Content, FileDiff
+from quorepo.storage.history.diff.changed_paths import Side
+from quorepo.storage.history.diff.diff_pages import Content, FileDiff
 
 
 class Picture(NamedTuple):

@@ -7,7 +7,7 @@ import re
 from markupsafe import Markup
 
 from quorepo.rpc.edge.web.changed_words import ChangedWords
-from quorepo.storage.history.diff_pages import FileDiff
+from quorepo.storage.history.diff.diff_pages import FileDiff
 from quorepo.storage.markup.escaping import file_html
 from quorepo.storage.markup.markup_jobs import Excerpt
 

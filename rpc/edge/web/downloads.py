@@ -47,8 +47,8 @@ from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import streams
-from quorepo.storage.history.archive_files import may_substitute
-from quorepo.storage.history.charsets import charset_of
+from quorepo.storage.history.archives.archive_files import may_substitute
+from quorepo.storage.history.diff.charsets import charset_of
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.packfile import BLOB
 

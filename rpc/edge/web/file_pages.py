@@ -22,8 +22,8 @@ from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.rpc.edge.web.spots import LINK_MODE, PICTURE_BYTES_MAX, Spot, Spots
 from quorepo.storage.history import streams
-from quorepo.storage.history.blame import BlamedLines
-from quorepo.storage.history.file_lines import Replaced, ReplacedLines
+from quorepo.storage.history.blame.blame import BlamedLines
+from quorepo.storage.history.blame.file_lines import Replaced, ReplacedLines
 from quorepo.storage.packs.packfile import BLOB, TREE
 
 _LINE_MAX = 10**9

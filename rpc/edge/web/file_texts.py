@@ -24,9 +24,9 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.line_marks import Marks
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
-from quorepo.storage.history.charsets import charset_of, readable_charset
-from quorepo.storage.history.diff_pages import FileDiff
-from quorepo.storage.history.file_lines import LinesFrom
+from quorepo.storage.history.blame.file_lines import LinesFrom
+from quorepo.storage.history.diff.charsets import charset_of, readable_charset
+from quorepo.storage.history.diff.diff_pages import FileDiff
 from quorepo.storage.history.history_source import UnstoredTree
 from quorepo.storage.markup.escaping import HTML_LENGTH_MAX, file_html
 from quorepo.storage.markup.invisible import has_invisible

@@ -27,10 +27,10 @@ from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.merge_previews import MergePreviews
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.storage.history.diff_pages import PageOfDiff
+from quorepo.storage.history.diff.diff_pages import PageOfDiff
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, UnstoredTree
-from quorepo.storage.history.log_walk import LogQuery
+from quorepo.storage.history.log.log_walk import LogQuery
 from quorepo.storage.history.queries import Diverging, LogWithPaths, Page
 
 _COMMITS = 40  # of a page

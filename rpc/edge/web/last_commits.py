@@ -13,8 +13,8 @@ from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of
 from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import Spot
-from quorepo.storage.history.folder_commits import FolderCommits, Traced
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.log.folder_commits import FolderCommits, Traced
 
 _SEARCH_S = 3.0
 _KEPT_BYTES = 8 * 1024 * 1024

@@ -17,7 +17,7 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.pushed_commits import DescribePush, Pushed
+from quorepo.storage.history.outbound.pushed_commits import DescribePush, Pushed
 from quorepo.v1.event_pb2 import Event
 
 _ID_DIGITS = 13  # receivers parse `id` as an integer, and JavaScript's have 53 bits

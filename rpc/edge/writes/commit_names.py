@@ -19,8 +19,13 @@ from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import Rejected
-from quorepo.storage.history.misnamed_refs import FindMisnamed, Ref, misnamed_warning, other_id
-from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.history.rules.misnamed_refs import (
+    FindMisnamed,
+    Ref,
+    misnamed_warning,
+    other_id,
+)
+from quorepo.storage.history.rules.rule_jobs import NewPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.processes.logs import fields

@@ -30,14 +30,14 @@ from quorepo.rpc.edge.writes.new_history import find_faults
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.rpc.edge.writes.verification import Target, Verified
-from quorepo.storage.history.lfs_jobs import (
+from quorepo.storage.history.lfs.lfs_jobs import (
     FindChanges,
     FindDiscarded,
     FindPointers,
     FindUses,
     Paths,
 )
-from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.history.rules.rule_jobs import NewPack
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.rule_jobs import COMMITS_LIMIT
+from quorepo.storage.history.rules.rule_jobs import COMMITS_LIMIT
 
 # Takes the accepted tips and `commits_max` of `new_commits`. Returns the fault of each tip.
 # A fault is false for a tip that has none.

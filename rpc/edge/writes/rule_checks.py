@@ -37,8 +37,13 @@ from quorepo.rpc.edge.writes.rule_history import held_under
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, Cause, SpaceRequest
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
-from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack, SharesHistory
-from quorepo.storage.history.signed_commits import FindUnsigned, ListSigners
+from quorepo.storage.history.rules.rule_jobs import (
+    FindForced,
+    FindLargeFiles,
+    NewPack,
+    SharesHistory,
+)
+from quorepo.storage.history.rules.signed_commits import FindUnsigned, ListSigners
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.file_patterns import has_short_name

@@ -44,7 +44,7 @@ from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.edge.writes.verification import MissingLfsOption, Target, Verified, pack_addition
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.git.tables.fork_reach import RefValues
-from quorepo.storage.history.signed_commits import ListSigners
+from quorepo.storage.history.rules.signed_commits import ListSigners
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.carried_edits import FileRule

@@ -49,7 +49,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, appended_bytes
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
-from quorepo.storage.history.misnamed_refs import other_id
+from quorepo.storage.history.rules.misnamed_refs import other_id
 from quorepo.storage.workers.shares import Slots, admitted
 
 _BRANCHES = b"refs/heads/"

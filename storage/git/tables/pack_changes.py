@@ -50,7 +50,7 @@ _NUMBER_BYTES = 4
 _ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
 SEARCHED_HASHES_MAX = 8  # searches for more path hashes take longer than one pass over the table
 # In memory: a table's views, a merge's parents, and for each commit the anchors and the links of
-# `storage/history/first_parents.py`.
+# `storage/history/log/first_parents.py`.
 _TABLE_BYTES, _EXTRA_BYTES, _COMMIT_BYTES = 3000, 200, _ANCHORS_MAX + 17
 
 

@@ -44,7 +44,8 @@ from quorepo.rpc.edge.http import smart_http
 from quorepo.rpc.edge.reads import blob_chunks
 from quorepo.rpc.edge.request import reply
 from quorepo.rpc.edge.web import commit_summaries, file_texts, folder_pages
-from quorepo.storage.history import history_source, pushed_commits
+from quorepo.storage.history import history_source
+from quorepo.storage.history.outbound import pushed_commits
 from quorepo.storage.packs import pack_set, packfile, read_budget
 from quorepo.storage.packs.read_budget import Allowance
 from quorepo.types import RefUpdate

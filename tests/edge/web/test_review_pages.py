@@ -9,7 +9,7 @@ from support.pages import Browser
 from support.waiting import PATIENCE_S
 
 from quorepo.rpc.edge.web import history_pages, last_commits, optional_answers
-from quorepo.storage.history import diff_pages
+from quorepo.storage.history.diff import diff_pages
 
 HIDDEN = "\U000e0041"
 IGNORE_FILE = ".git-blame-ignore-revs"

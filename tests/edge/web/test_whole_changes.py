@@ -11,7 +11,7 @@ from support.lfs_pointers import pointer
 from support.pages import Browser
 
 from quorepo.rpc.edge.web import history_pages
-from quorepo.storage.history import diff_pages
+from quorepo.storage.history.diff import diff_pages
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.diff.changed_paths import changed_paths
 from quorepo.storage.operations.merging import Merge, Pick, Rebase, check_merge, combine
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import rewritten

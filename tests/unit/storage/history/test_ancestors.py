@@ -9,7 +9,7 @@ from support.repositories.packing import PackStore
 
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.history.ancestors import Ancestors
-from quorepo.storage.history.rule_jobs import FindForced, NewPack
+from quorepo.storage.history.rules.rule_jobs import FindForced, NewPack
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 LINE = [bytes([number]) * 20 for number in range(50)]

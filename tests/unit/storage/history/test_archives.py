@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from support.repositories.stored_histories import StoredHistory
 
-from quorepo.storage.history.archive import write_archive
-from quorepo.storage.history.tar_writer import TarWriter
+from quorepo.storage.history.archives.archive import write_archive
+from quorepo.storage.history.archives.tar_writer import TarWriter
 
 _UTF8_NAME = 1 << 11  # APPNOTE.TXT 4.4.4, bit 11
 

@@ -10,13 +10,13 @@ from support.git import WorkTree
 from support.repositories.packing import PackStore, git_bytes
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.archive import write_archive
-from quorepo.storage.history.archive_files import Export
-from quorepo.storage.history.attributes import Attributes
-from quorepo.storage.history.commit_names import Refs
-from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.archives.archive import write_archive
+from quorepo.storage.history.archives.archive_files import Export
+from quorepo.storage.history.archives.commit_names import Refs
+from quorepo.storage.history.files.attributes import Attributes
+from quorepo.storage.history.files.conversion import Conversion
+from quorepo.storage.history.files.wildmatch import compile_wildcards
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.wildmatch import compile_wildcards
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 BOM = b"\xef\xbb\xbf"

@@ -15,7 +15,7 @@ from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history.blame import BlamedLines, BlameInterrupted, blame, count_lines
+from quorepo.storage.history.blame.blame import BlamedLines, BlameInterrupted, blame, count_lines
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import TooMuchWork
 

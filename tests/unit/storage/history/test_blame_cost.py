@@ -7,7 +7,7 @@ from unittest import mock
 
 from support.repositories.packing import PackStore, git_bytes
 
-from quorepo.storage.history.blame import blame
+from quorepo.storage.history.blame.blame import blame
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.objectformat import ObjectFormat
 

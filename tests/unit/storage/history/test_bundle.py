@@ -10,7 +10,7 @@ from support.repositories.packing import PackStore, PackWriter, git_bytes, objec
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.builder.pack_builder import build_pack
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
-from quorepo.storage.history.bundle import write_bundle
+from quorepo.storage.history.archives.bundle import write_bundle
 from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB

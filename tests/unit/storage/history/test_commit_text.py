@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorepo.storage.history.commit_text import CommitText, commit_text, person_and_date
+from quorepo.storage.history.text.commit_text import CommitText, commit_text, person_and_date
 
 
 @pytest.mark.parametrize(

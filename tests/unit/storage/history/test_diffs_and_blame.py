@@ -13,12 +13,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.repositories.stored_histories import StoredHistory
 
-from quorepo.storage.history.blame import blame, count_lines
-from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
+from quorepo.storage.history.blame.blame import blame, count_lines
+from quorepo.storage.history.diff.changed_paths import Change, PathFilter, Side, changed_paths
+from quorepo.storage.history.diff.patches import file_patch, quoted
+from quorepo.storage.history.diff.renames import RenameOptions, find_renames
+from quorepo.storage.history.diff.similarity import SCORE_MAX, Similarity
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.patches import file_patch, quoted
-from quorepo.storage.history.renames import RenameOptions, find_renames
-from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 FEW = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))

@@ -7,9 +7,9 @@ from support.repositories.packing import PackStore, PackWriter, commit, object_i
 from support.repositories.thresholds import set_thresholds
 
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history import diverging, ranked_walks
-from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.log import diverging, ranked_walks
+from quorepo.storage.history.log.diverging import count_diverging
 from quorepo.storage.packs.packfile import COMMIT, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
 

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 from support.repositories.stored_histories import StoredHistory
 
-from quorepo.storage.history import folder_commits
-from quorepo.storage.history.folder_commits import FolderCommits
 from quorepo.storage.history.history_source import is_folder
-from quorepo.storage.history.log_walk import last_commit_for_path
+from quorepo.storage.history.log import folder_commits
+from quorepo.storage.history.log.folder_commits import FolderCommits
+from quorepo.storage.history.log.log_walk import last_commit_for_path
 
 
 @pytest.mark.parametrize("seed", [1, 2])

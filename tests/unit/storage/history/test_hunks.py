@@ -8,7 +8,7 @@ import pygit2
 from pygit2.enums import DiffOption
 
 from quorepo.storage.common_bytes import common_end, common_start
-from quorepo.storage.history.hunks import hunks, needless_head, patch
+from quorepo.storage.history.diff.hunks import hunks, needless_head, patch
 
 # Many equal ones, so that changes can be moved up and down, and blank ones, which git looks past.
 WORDS = [b"\n", b"}\n", b"\t}\n", b"  x\n", b"if a:\n", b"b\n", b"\t\n"]
@@ -61,7 +61,7 @@ def changed(chance: random.Random, lines: list[bytes], words: list[bytes]) -> li
 
 
 def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts(monkeypatch):
-    monkeypatch.setattr("quorepo.storage.history.hunks._TRIMMED_BYTES_MIN", 0)
+    monkeypatch.setattr("quorepo.storage.history.diff.hunks._TRIMMED_BYTES_MIN", 0)
     chance = random.Random(1)
     shortened = 0
     for _ in range(3000):

@@ -7,7 +7,7 @@ from support.lfs_pointers import oid, pointer
 from support.repositories.packing import PackStore
 from support.repositories.whole_commits import Commits
 
-from quorepo.storage.history.lfs_jobs import FindChanges, FindDiscarded, FindPointers, FindUses
+from quorepo.storage.history.lfs.lfs_jobs import FindChanges, FindDiscarded, FindPointers, FindUses
 from quorepo.storage.lfs_pointer import Pointer
 
 

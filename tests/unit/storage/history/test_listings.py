@@ -8,8 +8,8 @@ from support.repositories.packing import PackStore, PackWriter, object_id, tree
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.history import queries, streams
+from quorepo.storage.history.files.trees import list_tree
 from quorepo.storage.history.history_source import Caches, History
-from quorepo.storage.history.trees import list_tree
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork

@@ -13,9 +13,9 @@ from support.repositories.packing import PackStore
 
 from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history import first_parents
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log_walk import LogQuery, commits_of
+from quorepo.storage.history.log import first_parents
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of
 from quorepo.storage.objectformat import ObjectFormat
 
 

@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.history.patterns import compile_pattern, for_re2
+from quorepo.storage.history.text.patterns import compile_pattern, for_re2
 
 re2 = pytest.importorskip("re2", reason="no wheel for this machine")
 

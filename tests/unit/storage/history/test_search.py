@@ -4,7 +4,7 @@ import pytest
 from support.repositories.stored_histories import StoredHistory
 
 from quorepo.storage.history import search
-from quorepo.storage.history.patterns import compile_pattern
+from quorepo.storage.history.text.patterns import compile_pattern
 from quorepo.storage.workers.cpu_time import CpuBudget
 
 

@@ -16,10 +16,10 @@ from support.repositories.stored_histories import StoredHistory
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.tables import pack_changes
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
-from quorepo.storage.history.diverging import count_diverging
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
-from quorepo.storage.history.merge_base import containing, is_ancestor, merge_bases
+from quorepo.storage.history.log.diverging import count_diverging
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of, count_commits
+from quorepo.storage.history.log.merge_base import containing, is_ancestor, merge_bases
 from quorepo.storage.history.revisions import AmbiguousObject, resolve
 from quorepo.storage.packs.read_budget import TooMuchWork
 

@@ -14,19 +14,14 @@ from support.repositories.thresholds import set_thresholds
 
 from quorepo.storage.git.tables import fork_reach, pack_changes, pack_changes_build
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.history import (
-    first_parents,
-    folder_commits,
-    log_walk,
-    ranked_walks,
-    versions,
-)
-from quorepo.storage.history.blame import blame
-from quorepo.storage.history.diverging import count_diverging
-from quorepo.storage.history.folder_commits import FolderCommits, LastCommitsOfEntries, Traced
+from quorepo.storage.history.blame import versions
+from quorepo.storage.history.blame.blame import blame
 from quorepo.storage.history.history_source import Caches, History
-from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
-from quorepo.storage.history.merge_base import containing, merge_bases
+from quorepo.storage.history.log import first_parents, folder_commits, log_walk, ranked_walks
+from quorepo.storage.history.log.diverging import count_diverging
+from quorepo.storage.history.log.folder_commits import FolderCommits, LastCommitsOfEntries, Traced
+from quorepo.storage.history.log.log_walk import LogQuery, commits_of, count_commits
+from quorepo.storage.history.log.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import TooMuchWork

@@ -8,8 +8,8 @@ from support.repositories.small_histories import SmallHistory, merge, pick, reba
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.git.signatures.commit_signatures import with_signature
 from quorepo.storage.git.signatures.signature_formats import sign, ssh_key_id
-from quorepo.storage.history.commit_text import commit_text
-from quorepo.storage.history.signed_commits import Signer
+from quorepo.storage.history.rules.signed_commits import Signer
+from quorepo.storage.history.text.commit_text import commit_text
 from quorepo.storage.operations.conflicts import Resolution, Resolved
 
 A, B, C, D = ({name: name.encode() * 9} for name in "abcd")
@@ -208,7 +208,7 @@ def test_a_file_that_breaks_clones_is_refused_unless_the_target_has_it_already(h
     assert into(broken, sound) == A | B | too_long
 
 
-# What the server's signature vouches for; see storage/history/signed_commits.py
+# What the server's signature vouches for; see storage/history/rules/signed_commits.py
 
 KEY = asyncssh.generate_private_key("ssh-ed25519")
 SIGNER = Signer(

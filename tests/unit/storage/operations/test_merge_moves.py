@@ -18,7 +18,7 @@ from support.repositories.moved_files import commit_of, dated_commit, moved_file
 from support.repositories.packing import PackStore, git_bytes
 
 from quorepo.storage.errors import InvalidArgument, Rejected
-from quorepo.storage.history import changed_paths
+from quorepo.storage.history.diff import changed_paths
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations import merging, moves, replays
 from quorepo.storage.operations.conflicts import Resolution, Resolved

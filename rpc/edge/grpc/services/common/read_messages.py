@@ -20,10 +20,10 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.history.changed_paths import Change
-from quorepo.storage.history.commit_text import CommitText, person_and_date, zone_minutes
-from quorepo.storage.history.excerpts import PARENT_BYTES, ShortTag, name_and_email, tag_text
+from quorepo.storage.history.diff.changed_paths import Change
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.text.commit_text import CommitText, person_and_date, zone_minutes
+from quorepo.storage.history.text.excerpts import PARENT_BYTES, ShortTag, name_and_email, tag_text
 from quorepo.storage.packs.packfile import COMMIT, TREE
 from quorepo.storage.packs.read_budget import ObjectTooLarge
 from quorepo.storage.workers.excerpts import excerpt

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 
 from quorepo.rpc.edge.grpc.services.common.message_groups import Group
-from quorepo.storage.history.blame import BlamedLines
+from quorepo.storage.history.blame.blame import BlamedLines
 from quorepo.storage.history.streams import BlameHeader, BlameHunk, Part
 from quorepo.v1 import commit_pb2, common_pb2
 

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import queries
-from quorepo.storage.history.archive_lfs import damaged_lfs_file
+from quorepo.storage.history.archives.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import Page
 from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer

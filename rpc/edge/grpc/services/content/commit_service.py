@@ -48,12 +48,12 @@ from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.git.signatures.commit_signatures import split_commit, split_tag
 from quorepo.storage.history import queries, streams
-from quorepo.storage.history.folder_commits import LastCommitsOfEntries
+from quorepo.storage.history.files.trees import Listed
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log_walk import LogQuery
+from quorepo.storage.history.log.folder_commits import LastCommitsOfEntries
+from quorepo.storage.history.log.log_walk import LogQuery
 from quorepo.storage.history.queries import Page
 from quorepo.storage.history.search import Match
-from quorepo.storage.history.trees import Listed
 from quorepo.storage.packs.packfile import BLOB, TAG, TREE, TYPE_NAMES
 from quorepo.storage.workers.excerpts import whole
 from quorepo.v1 import commit_pb2, commit_pb2_grpc, diff_pb2

@@ -31,7 +31,7 @@ from quorepo.rpc.edge.reads.history import HistoryReads, peeled
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history import queries, streams
-from quorepo.storage.history.changed_paths import Change
+from quorepo.storage.history.diff.changed_paths import Change
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import Page
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE

@@ -7,7 +7,7 @@ import pytest
 
 from quorepo.rpc.edge.web import changed_words
 from quorepo.rpc.edge.web.changed_words import ChangedWords
-from quorepo.storage.history.long_lines import shortened
+from quorepo.storage.history.diff.long_lines import shortened
 from quorepo.storage.markup.escaping import code_html
 
 

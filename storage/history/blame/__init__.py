@@ -1,0 +1,1 @@
+"""Finds the commit that each line of a file comes from."""

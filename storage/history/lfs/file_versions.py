@@ -1,0 +1,79 @@
+"""Finds the version of one file in a commit, and in the clean merge of several commits.
+
+A merge has changed a file if its version is not the one that a three-way merge gives. So taking one
+parent's outdated version is a change. Several merge bases are merged first, as git does, because
+accepting any one of them would let a criss-cross merge undo a change. Renames are not followed.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.log.merge_base import merge_bases
+
+_NESTED_BASES_MAX: Final = 50
+
+
+class Conflict(enum.Enum):
+    """The result of a merge that is not clean. It equals no version."""
+
+    CONFLICT = enum.auto()
+
+
+type File = tuple[bytes, bytes]  # mode and id
+type Version = File | None  # None: there is no file at the path
+type Merged = Version | Conflict
+type MergeFiles = Callable[[File, File, File], File | Conflict]  # base, ours, theirs
+
+
+class FileVersions:
+    """Looks up versions of files. Without `merge_files`, changes of both sides conflict."""
+
+    def __init__(self, history: History, merge_files: MergeFiles | None = None) -> None:
+        self._history = history
+        self._merge_files = merge_files
+        self._bases = functools.cache(functools.partial(merge_bases, history))
+        self._merged_bases: dict[tuple[tuple[bytes, ...], bytes], Merged] = {}
+
+    def in_commit(self, commit: bytes, path: bytes) -> Version:
+        """Returns the version that a commit has."""
+        entry = self._history.entry(self._history.commit(commit).tree, path.split(b"/"))
+        return None if entry is None or is_folder(entry[0]) else entry
+
+    def merged(self, commits: Sequence[bytes], path: bytes, depth: int = 0) -> Merged:
+        """Returns the version in the merge of these commits; that of no commit is None."""
+        result: Merged = self.in_commit(commits[0], path) if commits else None
+        for count, commit in enumerate(commits[1:], 1):
+            theirs = self.in_commit(commit, path)
+            if theirs != result:
+                base = self._in_base(commit, tuple(commits[:count]), path, depth)
+                result = self._three_way(base, result, theirs)
+        return result
+
+    def has_own_change(self, commit: bytes, other: bytes, path: bytes) -> bool:
+        """Returns whether a commit has changed the file since it parted from the other."""
+        return self.in_commit(commit, path) != self._in_base(commit, (other,), path, 0)
+
+    def _in_base(self, commit: bytes, others: tuple[bytes, ...], path: bytes, depth: int) -> Merged:
+        if depth >= _NESTED_BASES_MAX:
+            return Conflict.CONFLICT
+
+        bases = tuple(self._bases(commit, others))
+        if (bases, path) not in self._merged_bases:
+            self._merged_bases[bases, path] = self.merged(bases, path, depth + 1)
+        return self._merged_bases[bases, path]
+
+    def _three_way(self, base: Merged, ours: Merged, theirs: Version) -> Merged:
+        if isinstance(base, Conflict) or isinstance(ours, Conflict):
+            return Conflict.CONFLICT
+        if base == ours:
+            return theirs
+        if base == theirs:
+            return ours
+        if base and ours and theirs and self._merge_files:
+            return self._merge_files(base, ours, theirs)
+        return Conflict.CONFLICT

@@ -1,0 +1,1 @@
+"""The worker jobs that prepare what push mirrors and webhooks send."""

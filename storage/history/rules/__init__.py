@@ -1,0 +1,1 @@
+"""The worker jobs that check pushed commits against the rules for refs."""

@@ -1,0 +1,69 @@
+"""Finds the branches and tags whose name is the full id of a commit that they do not point to.
+
+pip and `git clone --branch` prefer such a ref to the commit, so it replaces a pinned version.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.walk import commits_between
+from quorepo.storage.history.rules.rule_jobs import NewPack, open_with_new
+from quorepo.storage.packs.packfile import COMMIT
+from quorepo.storage.workers.jobs import Job, JobContext
+
+Ref = tuple[bytes, bytes]  # name and value
+
+_ID_AS_NAME = re.compile(rb"refs/(?:heads|tags)/([0-9a-fA-F]{40}|[0-9a-fA-F]{64})")
+_NAMED_MAX = 3
+
+
+def other_id(name: bytes, value: bytes | None) -> bytes:
+    """Returns the id that a branch's or tag's name spells, unless that is its value; else b""."""
+    if not (value and (found := _ID_AS_NAME.fullmatch(name))):
+        return b""
+    oid = bytes.fromhex(found[1].decode())
+    return oid if len(oid) == len(value) and oid != value else b""
+
+
+def misnamed(reader: CommitReader, refs: Sequence[Ref]) -> list[Ref]:
+    """Returns the refs that are named after another commit of the repository."""
+    objects = reader.objects
+    return [
+        (name, value)
+        for name, value in refs
+        if (oid := other_id(name, value))
+        and oid in objects
+        and objects.object_type(oid) == COMMIT
+        and oid not in reader.roots([value]).commits
+    ]
+
+
+def misnamed_warning(refs: Sequence[Ref]) -> str:
+    """Returns the warning about misnamed refs, in ASCII."""
+    names = ", ".join(name.decode() for name, _ in refs[:_NAMED_MAX])
+    more = f" and {len(refs) - _NAMED_MAX} more" if refs[_NAMED_MAX:] else ""
+    return (
+        f"{names}{more}: the name is the id of another commit, so tools such as pip take the ref "
+        "in place of that commit; rename or delete the ref"
+    )
+
+
+class FindMisnamed(Job[list[Ref]]):
+    """The job that runs `misnamed`. With `tips`, only the commits that these reach count."""
+
+    name = "rules"
+    packs: Sequence[NewPack]
+    refs: Sequence[Ref]
+    tips: Sequence[bytes] | None
+
+    def run(self, context: JobContext) -> list[Ref]:
+        reader = open_with_new(context.repository, self.packs)
+        found = misnamed(reader, self.refs)
+        if self.tips is None or not found:
+            return found
+        named = list({other_id(*ref) for ref in found})
+        unreached = set(commits_between(reader, named, reader.roots(self.tips).commits).new)
+        return [ref for ref in found if other_id(*ref) not in unreached]
