@@ -17,9 +17,13 @@ _STORAGE_GROUP = 1
 
 def run(site, recorder):
     small = _Files(site.git, "500 small files", count=500, size=20_000)
-    large = _Files(site.git, "2 files of 128 MiB", count=2, size=128 * MIB)
-    _one_node(site, recorder, small, large)
-    _three_nodes(site, recorder, large)
+    _one_node(site, recorder, small, _large_files(site))
+    # New files, because Gitea skips the upload of those that it has in any repository.
+    _three_nodes(site, recorder, _large_files(site))
+
+
+def _large_files(site):
+    return _Files(site.git, "2 files of 128 MiB", count=2, size=128 * MIB)
 
 
 def _one_node(site, recorder, *file_sets):
