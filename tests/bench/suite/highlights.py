@@ -38,9 +38,9 @@ README_ROWS = (
 BARS = {
     "Repeated clone of {large} (CPU)": _CLONE,
     "First push of {large} (CPU)": "first push",
-    "Fetch right after that push (time)": _FIRST_FETCH,
+    "Fetch right after a first push (time)": _FIRST_FETCH,
     "Uncached fetch of 1,000 commits of {large} (CPU)": _FETCH,
-    "Such a fetch of {small}, after single pushes (CPU)": f"{_FETCH} that came one by one",
+    "Uncached fetch of {small}, after single pushes (CPU)": f"{_FETCH} that came one by one",
     "Maintenance for 1,000 pushes (CPU)": _MAINTENANCE,
     "Three nodes: pushes of 32 agents": _AGENTS,
     "Three nodes: a lone push (time)": "three nodes: a lone push, time",
@@ -50,5 +50,8 @@ BARS = {
     "API: mean of all calls, beside {peer} (CPU)": MEAN,
     "API: blame of busy files (CPU)": f"{API}blame, busy files",
     "API: merge (CPU)": f"{API}merge",
+    "API: rebase of 20 commits (CPU)": f"{API}rebase 20 commits",
+    "API: all files of a commit (CPU)": f"{API}all files of a commit",
+    "API: log of 1,000 commits (CPU)": f"{API}log of 1,000 commits",
     "Export of {large} (CPU)": "export",
 }
