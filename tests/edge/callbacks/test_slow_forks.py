@@ -1,5 +1,6 @@
 """A fork outlasts a client that cancels each attempt, as released clients do after 10 s."""
 
+import asyncio
 import threading
 
 import grpc
@@ -9,6 +10,7 @@ from support.edge import TOKEN
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.writes import unattended_forks
+from quorepo.rpc.edge.writes.large_entries import LargeEntries
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.workers.shares import Shares
 from quorepo.v1 import repository_pb2
@@ -75,4 +77,21 @@ def test_beyond_a_limit_a_fork_ends_with_its_client(api, admin, edge, hook, atte
 
     assert api.under_test.do(edge.tasks.drain(PATIENCE_S / 10)) == 0
     may_answer.set()
+    assert not admin.repositories.exists(f"{team}fork")
+
+
+def test_a_queued_fork_does_not_bypass_a_callback_set_meanwhile(
+    admin, hook, attempt, team, monkeypatch
+):
+    admin.callbacks.remove(team)
+    run = LargeEntries.run
+
+    async def run_after_callback_is_set(*arguments):
+        await asyncio.to_thread(hook.set)
+        return await run(*arguments)
+
+    monkeypatch.setattr(LargeEntries, "run", run_after_callback_is_set)
+    with pytest.raises(grpc.RpcError) as refused:
+        attempt().result()
+    assert refused.value.code() == grpc.StatusCode.UNAVAILABLE
     assert not admin.repositories.exists(f"{team}fork")

@@ -141,6 +141,20 @@ def test_sizes_of_objects_are_told_and_nothing_of_what_nobody_may_see(
     assert lines_of(post(server, path, ask).body) == ["type", f"{blob} blob", f"{secret} ", "flush"]
 
 
+def test_object_info_treats_a_deleted_tag_as_missing(
+    server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
+) -> None:
+    work.git("tag", "--annotate", "--message=secret", "v1")
+    tag = work.git("rev-parse", "v1").stdout.strip()
+    query = v2("object-info", "type", f"oid {tag}")
+
+    work.git("push", "--quiet", server.url(path), "v1")
+    assert lines_of(post(server, path, query).body) == ["type", f"{tag} tag", "flush"]
+
+    work.git("push", "--quiet", server.url(path), "--delete", "v1")
+    assert lines_of(post(server, path, query).body) == ["type", f"{tag} ", "flush"]
+
+
 def test_git_tells_the_same_of_a_remote_object_as_of_a_local_one(
     server: EdgeUnderTest, work: WorkTree, pushed: str, path: str
 ) -> None:

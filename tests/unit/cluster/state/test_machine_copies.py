@@ -173,6 +173,13 @@ def test_fork_of_some_refs_takes_those_that_match_at_its_index(machine: Machine)
     assert machine.repository("fork")["detached_head"] is None
 
 
+def test_partial_fork_omits_a_ref_that_equals_a_hidden_prefix(machine: Machine) -> None:
+    machine.push(*(update(f"refs/heads/{name}", 1) for name in ("secret", "secretary")))
+    only = log_pb2.SomeRefs(globs=["refs/heads/s*"], hidden=[b"refs/heads/secret"])
+    machine.apply(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY, only=only))
+    assert machine.refs("fork") == {"secretary": 1}
+
+
 def test_fork_of_a_missing_source_or_to_an_existing_id_is_rejected(machine: Machine) -> None:
     refused = {
         ("fork", "nothing"): log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND,

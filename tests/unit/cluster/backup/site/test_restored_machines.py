@@ -153,6 +153,13 @@ def test_a_replaced_tail_is_another_history_only_after_a_restore(cluster, snapsh
     assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
 
 
+def test_a_replaced_change_on_a_refused_compared_disk_needs_exports(cluster, snapshot):
+    cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
+    refuse(cluster.write("n3", snapshot.push("b"), applied={1: 2}))
+
+    assert_asks_for_exports(cluster, "n1", cluster.recover("n1", compare=["n3"]))
+
+
 def test_logs_without_an_overlap_need_the_archive_or_exports(cluster, snapshot):
     cluster.write("n1", snapshot)
     cluster.write("n3", snapshot.push("bcd"), first=4)
@@ -211,3 +218,18 @@ def test_two_logs_are_compared_by_terms_and_times(one, other, expected):
         assert compare(*pair, may_be_restored=False).relation == expected
         if expected != UNKNOWN:
             assert compare(*pair, may_be_restored=True).relation == restored
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (trail("11 12 23"), True),
+        (trail("11 12 23- 34-"), False),
+        (trail("11 23-"), True),  # the no-op has replaced a change
+        (trail("25- 36-", first=5), True),  # the compacted entries may be changes
+    ],
+)
+def test_a_log_is_behind_unless_the_other_adds_only_noops(other, expected):
+    own = trail("11 12", certain=1)
+    assert own.is_behind(other) == expected
+    assert not other.is_behind(own)
