@@ -22,7 +22,7 @@ from support.relay import Relay, relay_to
 from support.ssh import make_key
 
 import quorepo
-from quorepo.rpc.edge.fetch import fetch, pack_stream
+from quorepo.rpc.edge.fetch import fetch, fetch_handler, pack_stream
 from quorepo.rpc.edge.request.reply import unreadable
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
@@ -315,7 +315,11 @@ def test_a_download_fails_without_a_majority(user, download, monkeypatch):
 
 @pytest.mark.parametrize(
     ("part", "step"),
-    [(fetch.Fetches, "_dispatch"), (fetch._Fetch, "_answer"), (fetch._Fetch, "_build")],
+    [
+        (fetch.Fetches, "_dispatch"),
+        (fetch_handler.FetchHandler, "_answer"),
+        (fetch_handler.FetchHandler, "_build"),
+    ],
     ids=["command", "negotiation", "build"],
 )
 def test_a_fetch_fails_if_the_node_gives_up_before_the_pack(

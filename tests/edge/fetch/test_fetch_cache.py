@@ -268,7 +268,7 @@ class Sink:
 
 
 async def send(sink: Sink, request: FetchRequest, answer: Answer, before: bytes) -> None:
-    """As rpc/edge/fetch/fetch.py does it."""
+    """As rpc/edge/fetch/fetch_handler.py does it."""
     data = small_reply(request, answer, before)
     await (send_pack(sink, request, answer, before) if data is None else sink.write_last(data))
 
@@ -466,7 +466,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
         return None
 
     monkeypatch.setattr(server.edge.workers, "run", replaced)
-    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.negotiate_at_once", at_once)
+    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.negotiate_at_once", at_once)
     target = clone(server.url(path), tmp_path / "clone")
     assert failed
     assert git("rev-parse", "HEAD", cwd=target).stdout.strip() == work.head()

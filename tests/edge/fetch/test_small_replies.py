@@ -11,7 +11,7 @@ from support.edge import edge_config, running_edge
 from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
 
-from quorepo.rpc.edge.fetch.fetch import _Fetch
+from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
 from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import DamagedPack
@@ -80,7 +80,7 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
         monkeypatch.setattr(server.edge.fetches, "small_replies", kept)
         happened: list[str] = []
         begun = asyncio.Event()
-        run_job, take_preamble = server.edge.workers.run, _Fetch._take_preamble
+        run_job, take_preamble = server.edge.workers.run, FetchHandler._take_preamble
 
         async def telling(job: Job[Any], repository: Any, timeout_s: float, notify: Notify) -> Any:
             if job.name == "build_pack":
@@ -88,7 +88,7 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
                 await begun.wait()
             return await run_job(job, repository, timeout_s, notify)
 
-        def taken(fetch: _Fetch) -> bytes:
+        def taken(fetch: FetchHandler) -> bytes:
             begun.set()
             return take_preamble(fetch)
 
@@ -103,9 +103,9 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
             raise DamagedPack("pack file 'pack-1.pack' is not on this node")
 
         monkeypatch.setattr(server.edge.workers, "run", telling)
-        monkeypatch.setattr(_Fetch, "_take_preamble", taken)
-        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.small_pack", long_at_first)
-        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.small_reply", replaced)
+        monkeypatch.setattr(FetchHandler, "_take_preamble", taken)
+        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.small_pack", long_at_first)
+        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.small_reply", replaced)
         assert b"Counting objects" in request(server, *ask).body
         assert happened == ["at once", "replaced", "at once"]
         assert request(server, *ask).body == whole

@@ -21,7 +21,7 @@ from support.grpc_api import Api, push_history, serving_api
 from support.raw_http import packet
 from support.waiting import eventually
 
-from quorepo.rpc.edge.fetch.fetch import _Fetch
+from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.grpc.calls import interceptor
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import event_pb2, ref_pb2, transfer_pb2
@@ -143,8 +143,10 @@ def test_a_failed_pack_fails_the_call_of_a_client_without_side_band(
     """A trailer would tell the client that the answer is whole."""
     work.commit("no cached answer has this commit")
     work.git("push", "--quiet", api.under_test.url(PATH), "main")
-    monkeypatch.setattr(_Fetch, "_pack_at_once", Mock(return_value=None))
-    monkeypatch.setattr(_Fetch, "_build", AsyncMock(side_effect=Unavailable("the worker died")))
+    monkeypatch.setattr(FetchHandler, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(
+        FetchHandler, "_build", AsyncMock(side_effect=Unavailable("the worker died"))
+    )
     body = packet(f"want {work.head()}".encode()) + b"0000" + packet(b"done")
     kind, header = transfer_pb2.UploadPackRequest, transfer_pb2.TransferHeader(repository=PATH)
     parts = [kind(header=header), kind(chunk=body), kind(sha256=hashlib.sha256(body).digest())]

@@ -17,7 +17,7 @@ from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.raw_http import request
 from support.waiting import eventually
 
-from quorepo.rpc.edge.fetch import fetch
+from quorepo.rpc.edge.fetch import fetch_handler
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.storage.disk.layout import GroupLayout
@@ -146,7 +146,9 @@ def test_a_clone_shows_the_progress_of_its_load(server, tier, cold, tmp_path, ve
 def test_a_quiet_clone_survives_the_keepalives_of_its_load(
     server, tier, cold, tmp_path, version, monkeypatch
 ):
-    monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.01))
+    monkeypatch.setattr(
+        fetch_handler, "Liveness", functools.partial(fetch_handler.Liveness, interval_s=0.01)
+    )
     tier.is_slow, asked = True, len(tier.requests)
     with concurrent.futures.ThreadPoolExecutor() as threads:
         cloned = threads.submit(

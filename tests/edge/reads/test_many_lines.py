@@ -13,7 +13,7 @@ from support.raw_http import FETCH_TYPE, packet, request
 
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access import visible_refs
-from quorepo.rpc.edge.fetch import fetch
+from quorepo.rpc.edge.fetch import fetch_handler
 from quorepo.storage.git.protocol.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -70,7 +70,7 @@ def test_the_answer_to_many_haves_is_made_in_a_thread(
         return tell
 
     for name in ("fetch_preamble", "answer_key"):
-        monkeypatch.setattr(fetch, name, told(name, getattr(fetch, name)))
+        monkeypatch.setattr(fetch_handler, name, told(name, getattr(fetch_handler, name)))
     haves = [first, *(f"{number:040x}" for number in range(1500))]
     lines = [f"want {work.head()}", *(f"have {oid}" for oid in haves)]
     body = packet(b"command=fetch") + b"0001" + b"".join(packet(line.encode()) for line in lines)

@@ -13,7 +13,7 @@ import pytest
 from support.git import WorkTree, git
 from support.ssh import SshUnderTest, needs_openssh, running_ssh, ssh_command, with_key
 
-from quorepo.rpc.edge.fetch.fetch import _Fetch
+from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.protocol.pktline import DELIM, FLUSH, encode
 
@@ -207,8 +207,8 @@ def test_a_failed_pack_ends_the_session_of_a_client_without_side_band(
     head = work.commit("first")
     work.git("push", "--quiet", ssh.server.url(path), "main")
     build = AsyncMock(side_effect=Unavailable("the worker died"))
-    monkeypatch.setattr(_Fetch, "_pack_at_once", Mock(return_value=None))
-    monkeypatch.setattr(_Fetch, "_build", build)
+    monkeypatch.setattr(FetchHandler, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(FetchHandler, "_build", build)
     command = [*ssh_command(ssh.keys["read"]), "-p", ssh.port, "git@127.0.0.1",
                f"git-upload-pack '/{path}'"]  # fmt: skip
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE) as client:
