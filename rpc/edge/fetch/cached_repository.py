@@ -1,15 +1,35 @@
-"""Serves fetches from a cache of a forge."""
+"""Serves fetches from a cache of a forge: the forge's refs, and the objects that it would send.
+
+The stored repository may have older refs, and objects that the forge would not give to this client.
+So refs come from `Cache.refs`, and objects from the view that `Cache.prepare` returns. For the same
+reason a cache offers no bundles, and shares no replies between clients.
+"""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
+from functools import partial
 
+from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Cache, NoSpace
+from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.storage.errors import DamagedPack, NotFound, Unavailable
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.storage.errors import (
+    DamagedPack,
+    NotFound,
+    Unavailable,
+)
+from quorepo.storage.git.protocol.advertise import (
+    RefsView,
+    advertise_capabilities_v2,
+    advertise_upload_pack_v0,
+)
 from quorepo.storage.git.protocol.fetch_answer import (
     EARLY_KEEPALIVE,
     fetch_epilogue,
@@ -18,10 +38,92 @@ from quorepo.storage.git.protocol.fetch_answer import (
     sends_pack,
     warning_frames,
 )
-from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.protocol.fetch_request import (
+    FetchRequest,
+    LsRefsRequest,
+    Negotiation,
+    ObjectInfoRequest,
+)
+from quorepo.storage.git.protocol.upload_pack import ls_refs, resolve_wanted_refs
+from quorepo.storage.moments import path_of
+from quorepo.storage.names import AT
 
 
-class CacheFetchHandler(FetchHandler):
+class CachedRepository(ServedRepository):
+    """One request's access to a cache of a forge. See `ServedRepository`."""
+
+    asks_for_credential = True  # the forge may refuse one, and git sends another only after a 401
+
+    def __init__(self, parts: FetchParts, path: str, client: ClientOptions, cache: Cache) -> None:
+        super().__init__(parts, path, client)
+        self._cache = cache
+        self._format_may_be_outdated = False
+
+    async def advertise(self, version: int, preamble: bytes) -> bytes:
+        self.view = self._cache.stand_in or await self._open_for_advertisement(version)
+        if version == 2:
+            self.view = await self._cache.in_forge_format(self.view)
+            return advertise_capabilities_v2(self.view.object_format, bundle_uri=False)
+
+        encode = partial(advertise_upload_pack_v0, await self._forge_refs(()), version)
+        return preamble + await self._parts.reads.states.in_thread(encode)
+
+    async def open(self) -> None:
+        # No later step gets a read index, so one that the capabilities skipped is due here.
+        local = None
+        if not owes_read_index():
+            local = await self._parts.reads.find(path_of(self._path), consistency="local")
+
+        if self._cache.stand_in:
+            self.view = self._cache.stand_in
+            return
+        # This node may lag behind the first write, which decides the object format.
+        self._format_may_be_outdated = local is not None and local.row.is_undecided
+        self.view = local or await self._open_current_or_old()
+
+    async def read_command(self, version: int, incoming: Incoming) -> Command:
+        if self._format_may_be_outdated:
+            self.view = await self._open_current_or_old()
+        self.view = await self._cache.in_forge_format(self.view)
+        if AT in self._path:
+            self.view = await self._open_moment()
+        return await read_command(self._parts, self.view, version, incoming, may_share=False)
+
+    async def _open_current_or_old(self) -> RepositoryView:
+        """Opens the repository as for a client that accepts old refs: it gets the forge's."""
+        return await self._open_following_rename(self._parts.stale_reads.open, path_of(self._path))
+
+    async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
+        refs = await self._forge_refs(request.prefixes)
+        with Phase("refs"):
+            return await self._parts.reads.states.in_thread(lambda: ls_refs(request, refs))
+
+    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
+        view, _ = await self._cache.prepare(FetchRequest(2, request.oids))
+        return view
+
+    async def bundle_uri(self) -> str | None:
+        return None
+
+    async def resolve_wanted_refs(self, request: FetchRequest) -> FetchRequest:
+        if not request.want_refs:
+            return request
+        refs = await self._forge_refs(request.want_refs)
+        return resolve_wanted_refs(request, refs.resolve)
+
+    async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
+        notice = self._client.notice
+        handler = _CacheFetchHandler(self._parts, self._cache, self.view, request, reply, notice)
+        return await handler.run(None)
+
+    async def _forge_refs(self, prefixes: Sequence[bytes]) -> RefsView:
+        refs = await self._cache.refs(prefixes)
+        if self._client.notify and self._cache.warning:
+            self._client.notify(self._cache.warning)
+        return refs
+
+
+class _CacheFetchHandler(FetchHandler):
     """A fetch from a cache, which serves only what the forge shows to this client."""
 
     def __init__(

@@ -24,13 +24,11 @@ _LARGE_BODY_BYTES = 1024 * 1024
 
 @dataclasses.dataclass(slots=True)
 class Command:
-    """A parsed upload-pack request, and what it is answered from."""
+    """A parsed upload-pack request, and its place in the cache of small replies."""
 
     request: V2Request
-    view: RepositoryView
     reply_key: tuple[int, int, bytes] | None  # its key in `SmallReplies`, after the view's digest
     cached: SmallReply | None  # the cached reply to an identical request
-    warning: str = ""
 
     def bypass_reply_cache(self) -> None:
         """Makes the request neither use a cached reply nor store its own."""
@@ -49,7 +47,7 @@ async def read_command(
     if len(body) > _LARGE_BODY_BYTES:
         with Bodies.holding(body):
             parse = partial(_parse_large, parts.limits, view, version, body)
-            return Command(await parts.reads.states.in_thread(parse), view, None, None)
+            return Command(await parts.reads.states.in_thread(parse), None, None)
 
     reply_key = (healed_ns(view.layout), version, body) if may_share else None
     cached = None
@@ -63,7 +61,7 @@ async def read_command(
         request = parse()
     else:
         request = await parts.reads.states.in_thread(parse)
-    return Command(request, view, reply_key, cached)
+    return Command(request, reply_key, cached)
 
 
 def _parse(limits: StorageLimits, view: RepositoryView, version: int, body: bytes) -> V2Request:

@@ -268,7 +268,7 @@ def test_an_advertisement_is_encoded_once_per_revision(
         encoded.append(view)
         return advertise_upload_pack_v0(view, version)
 
-    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.advertise_upload_pack_v0", encode)
+    monkeypatch.setattr("quorepo.rpc.edge.fetch.stored_repository.advertise_upload_pack_v0", encode)
     for number in range(2):
         oid = work.commit(f"{number}")
         work.git("push", server.url(path), "main")

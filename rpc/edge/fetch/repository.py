@@ -1,0 +1,151 @@
+"""Defines how an upload-pack request reads its repository, wherever the refs come from.
+
+`Fetches` chooses an implementation once per request: `StoredRepository` if the cluster's own refs
+count, and `CachedRepository` if the path is a cache, whose refs are those of its forge.
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import time
+from functools import partial
+from typing import ClassVar
+
+from quorepo.rpc.edge.fetch.commands import Command
+from quorepo.rpc.edge.fetch.fetch_handler import Opener
+from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.reply import Reply
+from quorepo.rpc.edge.request.request_context import current_request
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.shared_calls import Notify
+from quorepo.storage.errors import (
+    RepositoryNotFound,
+)
+from quorepo.storage.git.protocol.fetch_request import (
+    FetchRequest,
+    LsRefsRequest,
+    ObjectInfoRequest,
+)
+from quorepo.storage.moments import path_of
+
+
+@dataclasses.dataclass(slots=True)
+class ClientOptions:
+    """What a request's transport (HTTP, SSH or gRPC) allows, and what its client is to be shown."""
+
+    may_be_old: bool  # the client is served without a majority, too (`StaleReads`)
+    notify: Notify | None  # writes to the client's terminal; without it, warnings go in the reply
+    has_url: bool = False  # the client came over HTTP, where it can download bundles
+    warning: str = ""  # lines to show before the pack, on old refs
+    notice: str = ""  # likewise, on anything else
+
+
+class ServedRepository(abc.ABC):
+    """One request's access to the repository that it fetches from.
+
+    A request calls either `advertise`, or `open`, `read_command` and the method for that command.
+    """
+
+    # Whether a command that raises Unauthenticated gets HTTP's 401, and not an ERR packet.
+    asks_for_credential: ClassVar[bool]
+    view: RepositoryView  # what the request is answered from; set by `advertise` or `open`
+
+    def __init__(self, parts: FetchParts, path: str, client: ClientOptions) -> None:
+        self._parts = parts
+        self._path = path
+        self._client = client
+
+    @abc.abstractmethod
+    async def advertise(self, version: int, preamble: bytes) -> bytes:
+        """Returns `preamble` and the refs, or in protocol 2 only the capabilities."""
+
+    @abc.abstractmethod
+    async def open(self) -> None:
+        """Finds the repository. HTTP reports the errors of this step as a status."""
+
+    @abc.abstractmethod
+    async def read_command(self, version: int, incoming: Incoming) -> Command:
+        """Parses the request's body, and makes `view` as current as that command requires.
+
+        From this step on, errors are reported in git's protocol, where git shows their text.
+        """
+
+    @abc.abstractmethod
+    async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
+        """Returns the answer to `ls-refs`, in pieces."""
+
+    @abc.abstractmethod
+    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
+        """Returns the view whose tips decide which objects `object-info` may describe."""
+
+    @abc.abstractmethod
+    async def bundle_uri(self) -> str | None:
+        """Returns the URL of a bundle that can begin a clone; None if this client gets none."""
+
+    @abc.abstractmethod
+    async def resolve_wanted_refs(self, request: FetchRequest) -> FetchRequest:
+        """Returns the request with the object ids of its `want-ref` lines."""
+
+    @abc.abstractmethod
+    async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
+        """Answers a fetch whose wanted refs are resolved. Returns the view that it used."""
+
+    async def _open_for_advertisement(self, version: int) -> RepositoryView:
+        return await self._defer_read_index(version) or await self._open_current(self._path)
+
+    async def _defer_read_index(self, version: int) -> RepositoryView | None:
+        """Returns this node's view for the capabilities, if the client's next command can get the
+        read index. A node that may have no majority must say so here, where balancers see it."""
+        reads, path, ctx = self._parts.reads, self._path, current_request()
+        if not (ctx and ctx.conversation and ctx.conversation.begin()):
+            return None
+        if version == 2:
+            ctx.conversation.greeted_at = time.monotonic() - ctx.phases.age_s()
+
+        is_fresh = time.monotonic() < reads.states.confirmations.fresh_until
+        if version != 2 or not is_fresh or path != path_of(path):
+            return None
+        view = await reads.find_decided(path)
+        ctx.conversation.owes_confirmation = view is not None
+        return view
+
+    async def _open_current(self, address: str) -> RepositoryView:
+        """Opens the repository after a read index, or without a majority if the client accepts."""
+        parts = self._parts
+        opener = parts.stale_reads.open if self._client.may_be_old else parts.reads.open_alone
+        return await self._open_following_rename(opener, address)
+
+    async def _open_moment(self) -> RepositoryView:
+        """Opens the past state that the path names.
+
+        This belongs in `read_command`, so that git shows a refusal. For example, a prune may have
+        removed the state's objects since its refs were listed.
+        """
+        opener = partial(self._parts.reads.open, consistency="local")
+        return await self._open_following_rename(opener, self._path)
+
+    async def _open_following_rename(self, opener: Opener, address: str) -> RepositoryView:
+        """Opens a repository, even if it was renamed after the request was authorized.
+
+        An SSH session may outlast a rename, and this node may learn of one only by this read.
+        """
+        try:
+            return await opener(address)
+        except RepositoryNotFound:
+            present = await self._parts.guard.follow(address)
+            # A cache's stored refs are not the forge's, and this request did not begin as its read.
+            if present is None or self._parts.reads.sources.is_partial(path_of(present)):
+                raise
+        return await opener(present)
+
+
+def owes_read_index() -> bool:
+    """Notes a command; returns whether it must get the read index that the capabilities skipped."""
+    ctx = current_request()
+    if ctx is None or (conversation := ctx.conversation) is None:
+        return False
+    conversation.begin()
+    owes, conversation.owes_confirmation = conversation.owes_confirmation, False
+    return owes

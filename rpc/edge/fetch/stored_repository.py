@@ -1,0 +1,140 @@
+"""Serves fetches from a repository whose refs the cluster stores: an ordinary one, or a mirror.
+
+A command that shows the values of refs is linearizable: it waits for the read index. A fetch of
+object ids is answered from this node's state. The calls to `sources` update a mirror from its
+source, and do nothing for other repositories.
+"""
+
+from __future__ import annotations
+
+from quorepo.rpc.edge.fetch.commands import Command, read_command
+from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
+from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
+from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, encoded_refs
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.sources import Need
+from quorepo.rpc.edge.request.phases import Phase
+from quorepo.rpc.edge.request.reply import Reply
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.storage.errors import (
+    Unavailable,
+)
+from quorepo.storage.git.protocol.advertise import (
+    advertise_capabilities_v2,
+    advertise_upload_pack_v0,
+)
+from quorepo.storage.git.protocol.fetch_request import (
+    FetchRequest,
+    LsRefsRequest,
+    ObjectInfoRequest,
+    V2Request,
+)
+from quorepo.storage.git.protocol.upload_pack import ls_refs, resolve_wanted_refs
+from quorepo.storage.moments import path_of
+from quorepo.storage.names import AT
+
+
+class StoredRepository(ServedRepository):
+    """One request's access to a repository that is not a cache. See `ServedRepository`."""
+
+    asks_for_credential = False
+
+    def __init__(self, parts: FetchParts, path: str, client: ClientOptions) -> None:
+        super().__init__(parts, path, client)
+        self._warning = client.warning
+        self._owes_read_index = False
+        self._format_may_be_outdated = False
+
+    async def advertise(self, version: int, preamble: bytes) -> bytes:
+        reads = self._parts.reads
+        need: Need = "repository" if version == 2 else "refs"
+        await reads.sources.refresh(self._path, need, self._client.notify)
+        self.view = await self._open_for_advertisement(version)
+
+        if version == 2:
+            bundle_uri = self._parts.git.bundle_uri
+            return advertise_capabilities_v2(self.view.object_format, bundle_uri=bundle_uri)
+        return await encoded_refs(
+            reads.states,
+            self.view,
+            f"{UPLOAD_PACK} {version} {len(preamble)}",
+            lambda refs: preamble + advertise_upload_pack_v0(refs, version),
+        )
+
+    async def open(self) -> None:
+        self._owes_read_index = owes_read_index()
+        local = await self._parts.reads.find(path_of(self._path), consistency="local")
+        # This node may lag behind the first push, which decides the object format.
+        self._format_may_be_outdated = local is not None and local.row.is_undecided
+        self.view = local or await self._open_current(path_of(self._path))
+
+    async def read_command(self, version: int, incoming: Incoming) -> Command:
+        if self._format_may_be_outdated:
+            self.view = await self._open_current(path_of(self._path))
+        if AT in self._path:
+            self.view = await self._open_moment()
+
+        # A cached reply, which other clients share, contains no warning.
+        may_share = not (self._client.warning or self._client.notice)
+        command = await read_command(self._parts, self.view, version, incoming, may_share=may_share)
+
+        await self._update_mirror(command)
+        if self._owes_read_index or _shows_refs(command.request):
+            await self._catch_up()
+            command.bypass_reply_cache()
+        return command
+
+    async def _update_mirror(self, command: Command) -> None:
+        """Updates a mirror as far as the command needs, and warns if it may still be behind."""
+        sources, request, notify = self._parts.reads.sources, command.request, self._client.notify
+        if isinstance(request, LsRefsRequest):
+            await sources.refresh(self._path, "listing", notify, request.prefixes)
+        else:
+            names = request.want_refs if isinstance(request, FetchRequest) else ()
+            await sources.refresh(self._path, "refs" if names else "stored", notify, names)
+
+        if not notify and (warning := sources.warning(self._path)):
+            self._warning += warning
+            command.bypass_reply_cache()
+
+    async def _catch_up(self) -> None:
+        """Replaces the view after a read index, and warns if no majority gave one."""
+        current = await self._open_current(self._path)
+        if current.object_format is not self.view.object_format:  # the command is parsed already
+            raise Unavailable("the object format has just changed", next_step="try again")
+        self.view = current
+
+        if self._client.may_be_old and not self._client.notify and not self._warning:
+            self._warning = self._parts.stale_reads.warning()
+
+    async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
+        reads, view = self._parts.reads, self.view
+        with Phase("refs"):
+            answer = await reads.states.in_thread(lambda: ls_refs(request, view.git_view()))
+        return reads.sources.corrected(view.address, answer)
+
+    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
+        return self.view
+
+    async def bundle_uri(self) -> str | None:
+        if not self._client.has_url or AT in self._path:  # a bundle's URL names no moment
+            return None
+        return await self._parts.bundles.uri(self.view)
+
+    async def resolve_wanted_refs(self, request: FetchRequest) -> FetchRequest:
+        return resolve_wanted_refs(request, self.view.resolve)
+
+    async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
+        shown = self._warning + self._client.notice
+        handler = FetchHandler(
+            self._parts, self._open_current, self.view, request, reply, command.reply_key, shown
+        )
+        return await handler.run(command.cached)
+
+
+def _shows_refs(request: V2Request) -> bool:
+    """Returns whether the answer gives the values of refs, as that to `want-ref` does too."""
+    if isinstance(request, FetchRequest):
+        return bool(request.want_refs)
+    return isinstance(request, LsRefsRequest)
