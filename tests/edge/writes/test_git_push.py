@@ -13,7 +13,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.writes.push import _Push
 
 
-def test_a_push_creates_the_repository_and_a_clone_gives_it_back(
+def test_a_push_creates_the_repository_and_a_clone_has_its_commits(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     oid = work.commit("first", {"a.txt": "a\n", "dir/b.txt": "b\n"})
@@ -25,7 +25,7 @@ def test_a_push_creates_the_repository_and_a_clone_gives_it_back(
         assert (target / "dir/b.txt").read_text() == "b\n"
 
 
-def test_a_name_that_differs_from_another_in_case_alone_is_made_with_a_warning(
+def test_a_name_that_differs_from_another_only_in_case_is_created_with_a_warning(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """Once: a push to it afterwards is one like any other."""
@@ -81,7 +81,7 @@ def test_a_thin_pack_is_completed(
     assert (clone(url, tmp_path / "clone") / "large.txt").read_text() == "".join(lines)
 
 
-def test_a_ref_to_an_object_that_is_there_needs_an_empty_pack_only(
+def test_a_new_ref_to_a_stored_object_needs_only_an_empty_pack(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     oid = work.commit("first")
@@ -117,7 +117,9 @@ def test_an_atomic_push_is_all_or_nothing(server: EdgeUnderTest, work: WorkTree,
     assert refs_of(url) == {**before, "refs/heads/main": second, "HEAD": second}
 
 
-def test_a_lease_on_an_old_value_is_stale(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
+def test_force_with_lease_on_an_old_value_is_refused_as_stale(
+    server: EdgeUnderTest, work: WorkTree, path: str
+) -> None:
     url = server.url(path)
     first = work.commit("first")
     work.git("push", url, "main")
@@ -129,7 +131,7 @@ def test_a_lease_on_an_old_value_is_stale(server: EdgeUnderTest, work: WorkTree,
     assert refs_of(url)["refs/heads/main"] == second
 
 
-def test_what_apply_refuses_is_reported_per_ref(
+def test_refusals_of_the_state_machine_are_reported_per_ref(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     """A ref moved between the early check and apply; another is fine."""
@@ -170,7 +172,7 @@ def test_push_options_and_the_user_are_in_the_transaction(
     assert command.actor == "admin"
 
 
-def test_a_push_of_more_than_a_megabyte_with_its_probe(
+def test_a_push_over_a_megabyte_succeeds_after_gits_probe_request(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     import random
@@ -184,7 +186,7 @@ def test_a_push_of_more_than_a_megabyte_with_its_probe(
     assert (clone(server.url(path), tmp_path / "clone") / "noise.bin").read_bytes() == noise
 
 
-def test_a_push_from_a_shallow_clone_is_taken_when_nothing_is_missing(
+def test_a_push_from_a_shallow_clone_is_accepted_if_no_object_is_missing(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     url = server.url(path)
@@ -200,7 +202,7 @@ def test_a_push_from_a_shallow_clone_is_taken_when_nothing_is_missing(
     clone(url, tmp_path / "full")
 
 
-def test_no_leader_is_told_before_the_pack_is_sent(
+def test_without_a_leader_a_push_fails_before_its_pack_is_sent(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     work.commit("first")
@@ -214,7 +216,7 @@ def test_no_leader_is_told_before_the_pack_is_sent(
     assert "503" in refused.stderr
 
 
-def test_a_lost_answer_is_unknown_and_pushing_again_is_harmless(
+def test_a_lost_response_reports_an_unknown_outcome_and_a_retry_is_safe(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     oid = work.commit("first")
@@ -229,7 +231,7 @@ def test_a_lost_answer_is_unknown_and_pushing_again_is_harmless(
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_a_lost_proposal_is_unknown_too_and_repeating_it_applies_it(
+def test_a_lost_proposal_reports_an_unknown_outcome_and_a_retry_applies_it(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     oid = work.commit("first")
@@ -240,7 +242,7 @@ def test_a_lost_proposal_is_unknown_too_and_repeating_it_applies_it(
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_a_prune_in_between_makes_the_push_verify_again(
+def test_a_push_is_verified_again_after_a_concurrent_prune(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     work.commit("first")
@@ -255,7 +257,7 @@ def test_a_prune_in_between_makes_the_push_verify_again(
     assert refs_of(server.url(path))["refs/heads/main"] == oid
 
 
-def test_a_prune_makes_a_push_without_a_pack_verify_again_too(
+def test_a_push_without_a_pack_is_verified_again_after_a_concurrent_prune(
     server: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
     oid = work.commit("first")
@@ -268,7 +270,7 @@ def test_a_prune_makes_a_push_without_a_pack_verify_again_too(
 
 @pytest.mark.parametrize("is_thin", [False, True])
 @pytest.mark.parametrize("moment", ["_find", "_receive_and_commit"])
-def test_a_push_that_builds_on_a_repository_deleted_since_the_advertisement_is_told_so(
+def test_a_push_fails_clearly_if_its_repository_was_deleted_after_the_advertisement(
     server: EdgeUnderTest,
     work: WorkTree,
     path: str,

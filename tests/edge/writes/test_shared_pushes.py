@@ -84,7 +84,7 @@ def check_files(server, path, tmp_path):
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])
-def test_pushes_share_a_job_an_entry_and_a_file(
+def test_concurrent_small_pushes_share_one_job_one_log_entry_and_one_pack(
     api, server, path, together, tmp_path, monkeypatch, object_format
 ):
     work = WorkTree(tmp_path / "work", object_format=object_format)
@@ -117,7 +117,9 @@ def test_pushes_share_a_job_an_entry_and_a_file(
     clone(server.url(path), tmp_path / "clone")
 
 
-def test_equal_objects_make_no_pack_that_git_refuses(server, app, together, tmp_path):
+def test_pushes_of_the_same_objects_are_joined_into_a_pack_that_git_accepts(
+    server, app, together, tmp_path
+):
     one, other = TEXT.encode(), TEXT.encode() + b"more"
     assert blob(server, app, "second", other)() == "ok refs/tags/second"
 
@@ -153,7 +155,7 @@ def test_each_push_is_verified_without_the_objects_of_the_others(server, app, to
     assert not is_stored(server, app, b"x")
 
 
-def test_a_damaged_or_expensive_pack_concerns_only_its_own_push(server, app, together):
+def test_a_damaged_or_expensive_pack_affects_no_other_push(server, app, together):
     damaged = sending(server, app, "bad", blob_id(b"bad"), pack(blob_entry(b"bad"))[:-1] + b"?")
     expensive = blob(server, app, "large", bytes(5_000_000))
     assert together(server, damaged, expensive, blob(server, app, "good"), proposed=2) == [
@@ -188,7 +190,7 @@ def test_a_push_that_the_gate_refuses_leaves_no_object(server, client, app, toge
     assert not is_stored(server, app, bytes(101))
 
 
-def test_a_push_that_loses_its_right_in_a_shared_job_harms_no_other(
+def test_revoking_one_pusher_during_a_shared_job_fails_no_other_push(
     api, server, app, together, monkeypatch
 ):
     user, run = add_user(api, "write", app), server.edge.workers.run
@@ -210,7 +212,7 @@ def test_a_push_that_loses_its_right_in_a_shared_job_harms_no_other(
     assert not is_stored(server, app, b"c")
 
 
-def test_a_stale_push_harms_no_other(server, app, together):
+def test_a_push_with_a_stale_old_value_fails_no_other_push(server, app, together):
     rivals = blob(server, app, "same", b"one"), blob(server, app, "same", b"other")
     good, *raced = together(server, blob(server, app, "good"), *rivals)
     assert members(server) == [3]
@@ -223,7 +225,7 @@ def test_a_stale_push_harms_no_other(server, app, together):
     assert not is_stored(server, app, (b"one", b"other")[raced.index(lost)])
 
 
-def test_a_repeat_of_one_push_gets_its_first_answer(api, server, app, together):
+def test_a_retry_of_one_batched_push_gets_its_original_result(api, server, app, together):
     body = commands(f"{ZERO} {blob_id(b'a')} refs/tags/a", capabilities="report-status")
     body += pack(blob_entry(b"a"))
     kind = transfer_pb2.ReceivePackRequest
@@ -245,7 +247,7 @@ def test_a_repeat_of_one_push_gets_its_first_answer(api, server, app, together):
     assert view_of(server, app).revision == revision
 
 
-def test_after_a_lost_answer_each_push_learns_its_own(server, app, together):
+def test_after_a_lost_response_each_batched_push_gets_its_own_result(server, app, together):
     counter = view_of(server, app).row.counter
     server.core.answers_lost = 1
     pushes = blob(server, app, "a"), blob(server, app, "b")
@@ -255,7 +257,7 @@ def test_after_a_lost_answer_each_push_learns_its_own(server, app, together):
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-def test_a_later_refusal_is_certain_only_if_the_shared_entry_was_refused(
+def test_a_failed_retry_has_an_unknown_outcome_unless_the_shared_entry_was_rejected(
     server, app, together, monkeypatch, is_applied
 ):
     propose = server.core.propose
@@ -284,7 +286,7 @@ def test_after_a_prune_each_push_is_verified_again(server, app, together):
     assert is_stored(server, app, b"b")
 
 
-def test_two_repositories_never_share_a_file(server, app, together):
+def test_pushes_to_two_repositories_never_share_a_pack(server, app, together):
     other = f"{app}-other"
     blob(server, other, "first")()
     pushes = [blob(server, app, name) for name in "ab"] + [blob(server, other, n) for n in "cd"]
@@ -294,7 +296,7 @@ def test_two_repositories_never_share_a_file(server, app, together):
         assert [name for name in "abcd" if is_stored(server, path, name.encode())] == [*names]
 
 
-def test_an_entry_stays_within_its_size(server, app, together, monkeypatch):
+def test_a_shared_log_entry_stays_within_the_size_limit(server, app, together, monkeypatch):
     monkeypatch.setattr(server.edge.entry_sharing, "_bytes_max", 25_000)
     together(server, *(blob(server, app, n, random.Random(n).randbytes(10_000)) for n in "abcde"))
     assert members(server) == [0, 2, 2]

@@ -6,7 +6,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 
 
-def test_each_deleter_has_its_tests():
+def test_each_place_that_deletes_data_lists_tests_that_exist():
     named = set(re.findall(r"`(test_\w+)`", (ROOT / "cluster/DELETION.md").read_text()))
     text = "".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))
     assert named

@@ -52,7 +52,7 @@ def compose() -> dict[str, Any]:
     return document
 
 
-def test_the_image_runs_as_nobody_in_particular() -> None:
+def test_the_image_runs_as_an_unprivileged_user() -> None:
     stage = last_stage()
     assert stage["USER"] == "10001:10001"
     assert stage["STOPSIGNAL"] == "SIGTERM", "the supervisor stops its children in order"
@@ -84,7 +84,7 @@ def test_the_image_compiles_the_standard_library_of_its_base() -> None:
     assert re.search(rf"compileall [^&]* /usr/local/lib/python{version} ", stage["RUN"])
 
 
-def test_neither_git_nor_the_image_takes_the_secrets_of_compose() -> None:
+def test_the_secrets_of_compose_are_in_gitignore_and_dockerignore() -> None:
     (mount,) = (one for one in compose()["services"]["n1"]["volumes"] if "secrets" in one)
     folder = Path(mount).parts[0]
     assert f"/{folder}/" in (ROOT / ".gitignore").read_text().splitlines()

@@ -12,7 +12,7 @@ NEEDS_A_TOKEN = re.compile(
 )
 
 
-def test_no_block_needs_a_token_on_a_node():
+def test_no_command_for_a_nodes_machine_in_the_manual_needs_a_token():
     mixed = [
         f"{path.name}: {heading}"
         for path in [*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]

@@ -35,7 +35,7 @@ def messages(path):
             yield " ".join(str(node.value).split())
 
 
-def test_only_one_function_words_the_advice():
+def test_only_one_function_builds_the_advice_to_empty_a_data_directory():
     paths = [path for name in ("storage", "cluster", "rpc") for path in (ROOT / name).rglob("*.py")]
     paths = [path for path in paths if KEYWORD.search(path.read_text(encoding="utf-8").lower())]
     worded = {p.relative_to(ROOT) for p in paths if any(map(is_advice, messages(p)))}
@@ -65,5 +65,5 @@ def test_docs_and_alerts_name_the_export_first():
         "rm -rf /var/lib/quorepo/data",
     ],
 )
-def test_other_wordings_are_recognised(text):
+def test_the_check_finds_reworded_advice_to_empty_a_data_directory(text):
     assert is_advice(text)

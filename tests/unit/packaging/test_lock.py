@@ -86,6 +86,6 @@ def test_a_missing_pin_and_a_pin_out_of_range_are_found():
 
 
 @pytest.mark.parametrize("system", ["win32", "darwin"])
-def test_a_laptop_does_without_the_compiled_libraries_of_a_node(system):
+def test_windows_and_macos_install_none_of_a_nodes_compiled_libraries(system):
     wanted = {one.name for one in applying(WANTED, {"sys_platform": system})}
     assert not wanted & {"uvloop", "cmarkgfm", "google-re2", "pysequoia", "zlib-ng"}

@@ -11,7 +11,7 @@ PAGE = Path(__file__).parents[3] / "docs/guarantees.md"
 MODELS = {"limits": StorageLimits, "workers": WorkersSection}
 
 
-def test_a_limit_of_the_page_has_that_default():
+def test_each_documented_limit_equals_its_default_in_the_configuration():
     section = PAGE.read_text(encoding="utf-8").partition("\n## Limits\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `([a-z_]+)\.([a-z0-9_]+)` \| ([^|]+) \|", section, re.MULTILINE)
     assert rows

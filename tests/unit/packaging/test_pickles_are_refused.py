@@ -59,7 +59,7 @@ def hostile(request: pytest.FixtureRequest, mark: Path, tmp_path: Path) -> Itera
     assert not mark.exists()
 
 
-def test_vote_file(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_vote_file_runs_no_code(hostile: bytes, tmp_path: Path) -> None:
     path = tmp_path / "group-1.vote"
     path.write_bytes(hostile)
     with pytest.raises(FatalError, match="is damaged"):
@@ -77,26 +77,28 @@ def journal_with_two_entries(directory: Path) -> Path:
     return segment
 
 
-def test_journal_segment(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_journal_segment_runs_no_code(hostile: bytes, tmp_path: Path) -> None:
     journal_with_two_entries(tmp_path / "journal").write_bytes(hostile)
     with pytest.raises(FatalError, match=r"\.segment"):
         Journal.open(tmp_path / "journal")
 
 
-def test_journal_records(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_journal_records_runs_no_code(hostile: bytes, tmp_path: Path) -> None:
     segment = journal_with_two_entries(tmp_path / "journal")
     segment.write_bytes(segment.read_bytes() + hostile)
     with pytest.raises(FatalError, match="is damaged at byte"):
         Journal.open(tmp_path / "journal")
 
 
-def test_node_json(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_node_json_runs_no_code(hostile: bytes, tmp_path: Path) -> None:
     (tmp_path / "node.json").write_bytes(hostile)
     with pytest.raises(FatalError, match=r"node\.json is damaged"):
         NodeIdentity.open(tmp_path, "n1")
 
 
-def test_configuration_in_node_json(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_configuration_in_node_json_runs_no_code(
+    hostile: bytes, tmp_path: Path
+) -> None:
     NodeIdentity.open(tmp_path, "n1")
     content = decode_checked((tmp_path / "node.json").read_bytes())
     content["founding"] = base64.b64encode(hostile).decode()
@@ -118,13 +120,13 @@ def parses(message: Any, data: bytes) -> bool:
     return True
 
 
-def test_log_command(hostile: bytes) -> None:
+def test_a_pickle_in_log_command_runs_no_code(hostile: bytes) -> None:
     with pytest.raises(FatalError, match="log entry"):
         decode_command(hostile)
 
 
 @pytest.mark.parametrize("kind", [*range(4), None])
-def test_log_entry(hostile: bytes, kind: int | None) -> None:
+def test_a_pickle_in_log_entry_runs_no_code(hostile: bytes, kind: int | None) -> None:
     """Kinds 0 to 3 are pysyncobj's, which unpickles what follows each."""
     entry = hostile if kind is None else bytes([kind]) + bytes(8) + hostile
     if kind in (COMMAND, NO_OP):
@@ -135,7 +137,7 @@ def test_log_entry(hostile: bytes, kind: int | None) -> None:
             check_entry(2, entry)
 
 
-def test_messages_of_raft(hostile: bytes) -> None:
+def test_a_pickle_in_raft_messages_runs_no_code(hostile: bytes) -> None:
     if parses(peer_pb2.GroupMessage, hostile):
         with pytest.raises(WireError, match="no known kind"):
             decode_message(peer_pb2.GroupMessage.FromString(hostile))
@@ -146,7 +148,7 @@ def test_messages_of_raft(hostile: bytes) -> None:
         decode_message(sent)
 
 
-def test_certificate_files(hostile: bytes, tmp_path: Path) -> None:
+def test_a_pickle_in_certificate_files_runs_no_code(hostile: bytes, tmp_path: Path) -> None:
     paths = [tmp_path / name for name in ("ca.pem", "n1.pem", "n1.key")]
     for path in paths:
         path.write_bytes(hostile)
@@ -167,7 +169,9 @@ EMPTY_IS_FINE = {"Identify", "GetStatus"}
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_every_method_of_the_peer_port(hostile: bytes, node: Node, method: str) -> None:
+async def test_a_pickle_in_any_peer_request_runs_no_code(
+    hostile: bytes, node: Node, method: str
+) -> None:
     codes = {"INVALID_ARGUMENT", "FAILED_PRECONDITION", "PERMISSION_DENIED", "UNAVAILABLE"}
     async with open_channel(node.peer, credentials_of("n2"), KEEPALIVE) as channel:
         call: Any = channel.stream_stream(f"/{SERVICE.full_name}/{method}")()

@@ -94,7 +94,7 @@ def test_every_mutating_request_has_a_request_id_and_every_response_a_revision()
     assert checked > 60
 
 
-def test_the_style_is_that_of_buf() -> None:
+def test_the_protos_follow_bufs_style_guide() -> None:
     buf = Path(sys.executable).parent / "buf"
     if not buf.exists():
         pytest.skip("buf is not there: install the development dependencies again")

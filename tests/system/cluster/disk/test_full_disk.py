@@ -93,7 +93,7 @@ def _check_equal(disks: SmallDisks, path: str, folder: Path) -> None:
         clone(disks.url(name, path), folder / f"equal-{name}", "--mirror")  # also runs git fsck
 
 
-def test_a_leader_without_space_hands_over_and_pushes_go_on(
+def test_a_leader_without_space_transfers_leadership_and_pushes_continue(
     disks: SmallDisks, work: WorkTree, tmp_path: Path
 ) -> None:
     path = "full/leader"

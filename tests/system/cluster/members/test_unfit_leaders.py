@@ -53,7 +53,7 @@ def await_handover(demo, sick, ask, words):
 
 @pytest.mark.slow
 @needs_compiler
-def test_a_slow_disk_moves_the_leader_unless_all_disks_are_slow(demo, disks):
+def test_leader_with_a_slow_disk_transfers_leadership_unless_all_disks_are_slow(demo, disks):
     lead(demo, "n1", ask="n2")
     with disks.slow(demo.nodes["n1"].data_dir, 0.25):
         await_handover(demo, "n1", "n2", "the disk of n1 takes")
@@ -70,7 +70,7 @@ def test_a_slow_disk_moves_the_leader_unless_all_disks_are_slow(demo, disks):
 
 @pytest.mark.slow
 @needs_compiler
-def test_a_stall_of_the_leaders_disk_moves_it(demo, disks):
+def test_leader_with_a_stalled_disk_transfers_leadership(demo, disks):
     lead(demo, "n3", ask="n2")
     with disks.slow(demo.nodes["n3"].data_dir / "disk-probe", 3.5):  # Raft itself notices nothing
         await_handover(demo, "n3", "n2", "the disk of n3")
@@ -78,7 +78,7 @@ def test_a_stall_of_the_leaders_disk_moves_it(demo, disks):
 
 @pytest.mark.slow
 @needs_compiler
-def test_a_stall_on_all_disks_moves_no_leader_and_leaves_the_balancer_some_nodes(demo, disks, work):
+def test_when_all_disks_stall_the_leader_stays_and_some_nodes_remain_ready(demo, disks, work):
     work.commit("first")
     work.git("push", demo.url("n1", "stalled"), "main")
     terms = [one.term for one in groups(demo, "n2")]
@@ -125,14 +125,14 @@ def test_large_pushes_continue_while_the_leaders_pack_writes_hang(demo, disks, w
         pytest.param("n1", "archiver", "the archiver of n1", marks=pytest.mark.slow),
     ],
 )
-def test_a_hung_process_moves_the_leader(demo, sick, process, words):
+def test_leader_with_a_hung_process_transfers_leadership(demo, sick, process, words):
     lead(demo, sick, ask="n2")
     with standing_still([demo.child_pid(sick, process)]):
         await_handover(demo, sick, "n2", words)
 
 
 @pytest.mark.slow
-def test_stalled_workers_move_the_leader_and_fail_the_probe(demo, work, path):
+def test_leader_with_stalled_workers_transfers_leadership_and_is_not_ready(demo, work, path):
     work.commit("first")
     work.git("push", "--quiet", demo.url("n2", path), "main")  # which starts a worker
     lead(demo, "n2", ask="n1")

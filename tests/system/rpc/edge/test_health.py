@@ -72,7 +72,7 @@ def test_a_leader_without_inodes_hands_over_and_pushes_go_on(disks, work):
 
 
 @needs_ext4
-def test_a_voter_whose_disk_hangs_is_no_part_of_a_majority(disks, work):
+def test_a_voter_whose_disk_hangs_does_not_count_toward_a_majority(disks, work):
     path = "health/hung"
     work.commit("first")
     work.git("push", "-q", disks.url("n1", path), "main")

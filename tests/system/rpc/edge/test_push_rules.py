@@ -39,7 +39,7 @@ def test_several_refs_and_tags_in_one_push(cluster: Demo, work: WorkTree, path: 
     assert refs["refs/tags/heavy"] != oid
 
 
-def test_force_with_lease_protects_what_it_did_not_see(
+def test_force_with_lease_refuses_to_overwrite_an_unseen_commit(
     cluster: Demo, work: WorkTree, path: str
 ) -> None:
     url = cluster.url("n2", path)

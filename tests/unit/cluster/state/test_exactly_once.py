@@ -36,7 +36,9 @@ def kept(machine: Machine) -> int:
     return count
 
 
-def test_window_is_at_least_an_hour_and_survives_a_clock_an_hour_off(machine: Machine) -> None:
+def test_request_ids_are_kept_for_an_hour_even_with_a_clock_skew_of_an_hour(
+    machine: Machine,
+) -> None:
     assert REQUEST_WINDOW_MS >= HOUR_MS
     for number, skew_ms in enumerate((-HOUR_MS, HOUR_MS)):
         result = machine.push(update(f"refs/heads/{number}", 1))
@@ -150,7 +152,7 @@ def test_a_shared_entry_deletes_eight_expired_results_for_each_member(machine: M
 
 
 @pytest.mark.parametrize("digest", [b"", b"first"], ids=["older release", "with a digest"])
-def test_only_an_answer_to_a_command_with_a_digest_names_its_asker(
+def test_a_stored_result_names_its_requester_only_if_the_command_has_a_digest(
     machine: Machine, digest
 ) -> None:
     """A replica of an older release must store the same answer as this one."""

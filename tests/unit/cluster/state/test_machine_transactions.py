@@ -296,7 +296,7 @@ def test_history_names_who_moved_what_when(seeded: Machine) -> None:
     assert row == ("update", 2, seeded.log.entries[1].time_ms, "alice")
 
 
-def test_checksum_covers_every_effect(seeded: Machine) -> None:
+def test_every_effect_of_a_transaction_changes_the_checksum(seeded: Machine) -> None:
     seen = [seeded.repository()["checksum"]]
     for updates in ([update(A, 5, 1)], [update(A, 1, 5)], [update(A, 1, 1)], [update(A, 0, 1)]):
         seeded.push(*updates)
@@ -318,12 +318,14 @@ def test_checksum_covers_every_effect(seeded: Machine) -> None:
         (["refs/tags/v1"], "refs/heads/main"),
     ],
 )
-def test_first_branches_decide_head(machine: Machine, names: list[str], head: str) -> None:
+def test_first_pushed_branches_determine_head(
+    machine: Machine, names: list[str], head: str
+) -> None:
     machine.push(*[update(name, 1) for name in names])
     assert machine.repository()["head"] == head.encode()
 
 
-def test_head_stays_once_decided(machine: Machine) -> None:
+def test_later_pushes_do_not_change_head(machine: Machine) -> None:
     machine.push(update("refs/tags/v1", 1))
     machine.push(update(B, 1))
     machine.push(update("refs/heads/main", 1))
@@ -333,6 +335,6 @@ def test_head_stays_once_decided(machine: Machine) -> None:
     assert machine.repository()["head"] == B.encode()
 
 
-def test_refused_branch_does_not_decide_head(machine: Machine) -> None:
+def test_refused_branch_does_not_become_head(machine: Machine) -> None:
     machine.push(update("refs/heads/main", 1, 9), update(B, 1))
     assert machine.repository()["head"] == B.encode()
