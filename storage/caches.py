@@ -1,4 +1,4 @@
-"""What the product adds to the LRU cache of `cachetools`: limits on the size of the values.
+"""LRU caches that are limited by the total size of their values, built on `cachetools`.
 
 No cache is thread-safe, and a read changes it too: it moves the entry to the end.
 """
@@ -25,13 +25,16 @@ class BytesCache[K: Hashable, V]:
 
     @property
     def bytes_held(self) -> int:
+        """The total size of the cached values, in bytes."""
         return int(self._entries.currsize)
 
     def get(self, key: K) -> V | None:
+        """Returns the cached value, or None."""
         found = self._entries.get(key)
         return None if found is None else found[0]
 
     def keep(self, key: K, value: V, size_bytes: int) -> None:
+        """Adds a value, and evicts the least recently used ones to stay within the limit."""
         if size_bytes + _ENTRY_BYTES <= self._entries.maxsize:
             self._entries[key] = value, size_bytes + _ENTRY_BYTES
 
@@ -40,13 +43,16 @@ class BytesCache[K: Hashable, V]:
 
 
 def sized_cache[V](size_max: int, size_of: Callable[[V], int]) -> LRUCache[Any, V]:
-    """Returns a cache whose values have at most `size_max` together. A larger value stays alone,
-    where `cachetools` would raise."""
+    """Returns an LRU cache whose values have a total size of at most `size_max`. A larger value
+    stays alone, where `cachetools` would raise.
+    """
     return LRUCache(size_max, lambda value: min(size_of(value), size_max))
 
 
 def trim[K: Hashable, V](cache: LRUCache[K, V], size_max: int, size_of: Callable[[V], int]) -> None:
-    """Drops the oldest of values that grow in place, until the rest has at most `size_max`."""
+    """Measures the values again, because they grow in place, and evicts the least recently used
+    until their total size is at most `size_max`.
+    """
     size = sum(size_of(Cache.__getitem__(cache, key)) for key in cache)  # keeps the order
     while size > size_max:
         size -= size_of(cache.popitem()[1])

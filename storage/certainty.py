@@ -13,7 +13,9 @@ NOTHING_CHANGED = "nothing was changed"
 
 
 def with_conclusion(cause: str) -> str:
-    """Adds that nothing was changed, for plain text. An error takes `unchanged=True` instead."""
+    """Appends the words "nothing was changed" to a plain-text message. An error takes
+    `unchanged=True` instead.
+    """
     return f"{cause}; {NOTHING_CHANGED}"
 
 
@@ -39,7 +41,8 @@ class Certainty[Cause]:
         self._unknown_cause = cause
 
     def is_certain(self, *, knows_request: bool = False) -> bool:
-        """Whether a failure may be reported as the outcome of the whole request.
+        """Returns whether a failure proves that the request was not applied, by this attempt or by
+        an earlier one.
 
         Args:
             knows_request: the failure was found after the request id was looked up, so it also

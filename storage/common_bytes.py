@@ -1,4 +1,4 @@
-"""Measures the common start and end of two texts.
+"""Finds the length of the common prefix and the common suffix of two byte strings.
 
 It compares blocks and bisects, so that the interpreter's native comparison does the work.
 """
@@ -10,7 +10,7 @@ _XOR_BYTES_MAX = 256  # so few bytes are compared faster as two numbers
 
 
 def common_start(one: bytes, other: bytes) -> int:
-    """The length of the common prefix."""
+    """Returns the length of the common prefix."""
     low, high = 0, min(len(one), len(other))
     while high - low > _XOR_BYTES_MAX:
         # By pieces that fit into the processor's cache, and then by halves.
@@ -24,7 +24,7 @@ def common_start(one: bytes, other: bytes) -> int:
 
 
 def common_end(one: bytes, other: bytes, at_most: int) -> int:
-    """The length of the common suffix."""
+    """Returns the length of the common suffix."""
     low, high = 0, at_most
     while high - low > _XOR_BYTES_MAX:
         middle = min(low + _PIECE_BYTES, (low + high + 1) // 2)

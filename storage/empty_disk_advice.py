@@ -1,4 +1,4 @@
-"""The words of all advice to empty a data directory.
+"""The shared wording of every message that advises an operator to empty a data directory.
 
 A disk may hold pushes that no other disk has, and the node that gives the advice cannot know. So
 the export always comes first. tests/unit/packaging/test_emptying_advice.py refuses other wordings.

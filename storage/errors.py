@@ -64,7 +64,9 @@ class QuorepoError(Exception):
         return f"{self.message}; {self.next_step}" if self.next_step else self.message
 
     def for_user(self, user: str) -> QuorepoError:
-        """Returns the error as `user` gets it. Leaves this one unchanged: requests may share it."""
+        """Returns a version of the error that is worded for `user`. Leaves this one unchanged:
+        requests may share it.
+        """
         return self
 
 
@@ -124,7 +126,7 @@ class RepositoryNotFound(NotFound):
 
 
 class AlreadyExists(Rejected):
-    """Raised when the thing to create is there already."""
+    """Raised when the thing to create already exists."""
 
     grpc_code = "ALREADY_EXISTS"
     http_status = 409
@@ -253,7 +255,9 @@ class AppliedBefore(QuorepoError):
 
 
 class MoveUnfinished(QuorepoError):
-    """Raised when a step of a folder's move is refused. A retry fails too until that is fixed."""
+    """Raised when the move of a folder of repositories stops partway, because a step was refused. A
+    retry fails too until that is fixed.
+    """
 
     grpc_code = "FAILED_PRECONDITION"
     http_status = 409
@@ -322,7 +326,7 @@ class FatalError(BaseException):
 
     @classmethod
     def exit_code_of(cls, error: BaseException) -> int:
-        """The exit code of a process that ends because of `error`, whatever raised it."""
+        """Returns the exit code of a process that ends because of `error`, whatever raised it."""
         if isinstance(error, FatalError):
             return error.exit_code
         failed = isinstance(error, OSError) and error.errno in _DISK_FAILED

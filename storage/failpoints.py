@@ -1,4 +1,5 @@
-"""Failpoints: named places at durability edges where a test can kill this process or fail a call.
+"""Failpoints: named places around writes, fsyncs and renames, where a test can kill this process or
+make a call fail.
 
 Product code calls `failpoint("area.operation.edge")` right before the step it names; without a
 test that costs one truth test of an empty dict. They are enabled by the environment of a process
@@ -14,7 +15,7 @@ or in the process by `enable` / `enabled`. Actions:
     halt     the same, every time
     count    only counts
 
-`@N` acts from the Nth time on (the first is 1). Must not know its callers.
+`@N` acts from the Nth time on (the first is 1).
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _enabled: dict[str, _Failpoint] = {}
 
 
 def failpoint(name: str) -> None:
-    """Does what a test asked for at the place `name`; nothing otherwise.
+    """Runs the action that a test has enabled for the failpoint `name`, if any.
 
     Raises OSError(EIO) for the action `error`: call it where an OSError of the step itself would
     be raised.
@@ -79,7 +80,7 @@ def enabled(name: str, action: Action, *, first_hit: int = 1) -> Iterator[None]:
 
 
 def hit_count(name: str) -> int:
-    """How often the place was passed since it was enabled; 0 when it is not enabled."""
+    """Returns how often the place was passed since it was enabled; 0 when it is not enabled."""
     point = _enabled.get(name)
     return 0 if point is None else point.hits
 

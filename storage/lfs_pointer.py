@@ -1,4 +1,4 @@
-"""Reads and writes the pointer that stands in a commit for a file of Git LFS.
+"""Parses and writes Git LFS pointers, the small blobs that stand in for large files.
 
 It accepts what the program git-lfs accepts, which is more than its specification allows: a blob
 that git-lfs takes for a pointer makes a checkout ask for the file.
@@ -34,7 +34,7 @@ class Pointer(NamedTuple):
     size: int
 
     def blob(self) -> bytes:
-        """The pointer as git-lfs writes it."""
+        """Returns the pointer as git-lfs writes it."""
         return f"version {_VERSIONS[0]}\noid sha256:{self.oid.hex()}\nsize {self.size}\n".encode()
 
 

@@ -1,4 +1,5 @@
-"""Addresses of a repository's past: `team/app.git/at/2030-01-31T14:00Z` and `team/app.git/at/1.42`.
+"""Parses addresses that name a repository at a past time or transaction, such as
+`team/app.git/at/2030-01-31T14:00Z` and `team/app.git/at/1.42`.
 
 Owns how a moment may be spelled, and its one normal form. No component of a path ends in ".git", so
 an address of the past is never a path, and `normalize_path` refuses it for all that cannot read it.
@@ -42,7 +43,8 @@ class Moment(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def split_address(address: str) -> tuple[str, Moment | None]:
-    """The normalized path, and the moment if the address has one. Raises InvalidArgument."""
+    """Returns the normalized path, and the moment if the address has
+    one. Raises InvalidArgument."""
     path, at, when = address.partition(AT)
     if not at:
         return normalize_path(address), None
@@ -51,7 +53,7 @@ def split_address(address: str) -> tuple[str, Moment | None]:
 
 
 def path_of(address: str) -> str:
-    """The normalized path of a repository, whether or not a moment follows it."""
+    """Returns the normalized path of a repository, whether or not a moment follows it."""
     return split_address(address)[0]
 
 
@@ -78,7 +80,9 @@ def _parse(text: str) -> Moment:
 
 
 def undated_period(after_ms: int, until_ms: int) -> tuple[str, str]:
-    """Returns the cause and the advice for a moment during which the cluster's clock was wrong."""
+    """Returns an error's cause and advice for a requested time that falls into a period in which
+    the cluster's clock was wrong.
+    """
     return (
         f"the cluster's time was wrong, so the changes between {Moment(after_ms)} and "
         f"{Moment(until_ms)} have no reliable date",

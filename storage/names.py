@@ -24,7 +24,7 @@ _JOINERS = "\u034f\u200c\u200d" + "".join(map(chr, range(0xFE00, 0xFE10)))
 
 @functools.lru_cache(maxsize=4096)  # every request names one; nearly always the same few
 def normalize_path(path: str) -> str:
-    """The normal form of a repository path, such as "team/app" of "/team/app.git".
+    """Returns the normal form of a repository path, such as "team/app" of "/team/app.git".
 
     Leading and trailing slashes and one trailing ".git" are dropped. Applying it twice changes
     nothing. Raises InvalidArgument when a name is empty, "." or "..", ends in ".git"
@@ -57,12 +57,16 @@ def normalize_path(path: str) -> str:
 
 
 def names_a_folder(path: str) -> bool:
-    """Whether grants and rules read a path as a folder: `team/`, but not `team/app.git/`."""
+    """Returns whether permissions and rules treat a path as a folder of repositories: true for
+    `team/`, false for `team/app.git/`.
+    """
     return path.endswith("/") and not path.rstrip("/").endswith(".git")
 
 
 def slash_warnings(new_path: str) -> list[str]:
-    """Returns a warning if a repository's new path reads as a folder. Raises InvalidArgument."""
+    """Returns a warning if a new repository's path ends in a slash, and so looks like a folder.
+    Raises InvalidArgument.
+    """
     if not names_a_folder(new_path):
         return []
     path = normalize_path(new_path)
@@ -87,7 +91,9 @@ def _refusal(component: str) -> str:
 
 
 def invisible_part(component: str) -> str:
-    """Describes what readers cannot see in a component of a path; empty if there is nothing."""
+    """Describes an invisible character or a leading or trailing space in a path component; returns
+    "" if there is none.
+    """
     if component != component.strip():
         return "a space at the start or end of a component"
     for before, character in zip(f"/{component}", component, strict=False):

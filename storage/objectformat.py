@@ -66,18 +66,20 @@ class ObjectFormat(enum.Enum):
         return bytes(self.hash_bytes)
 
     def new_hash(self, data: bytes = b"") -> Hash:
-        """A fresh hash object of this format, fed with `data`."""
+        """Returns a fresh hash object of this format, fed with `data`."""
         return hashlib.sha1(data) if self.hash_bytes == 20 else hashlib.sha256(data)  # noqa: S324
 
     def object_id(self, type_name: bytes, content: bytes) -> bytes:
-        """The raw id of the object of that type ("commit", "tree", "blob", "tag") and content."""
+        """Returns the raw id of the object of that type ("commit", "tree", "blob", "tag") and
+        content.
+        """
         hasher = self.new_hash(b"%s %d\0" % (type_name, len(content)))
         hasher.update(content)
         return hasher.digest()
 
     @classmethod
     def from_name(cls, name: str | bytes) -> ObjectFormat:
-        """The format with git's name. Raises InvalidArgument for any other name."""
+        """Returns the format with git's name. Raises InvalidArgument for any other name."""
         text = name.decode("ascii", "replace") if isinstance(name, bytes) else name
         try:
             return cls(text)
@@ -86,8 +88,9 @@ class ObjectFormat(enum.Enum):
 
     @classmethod
     def from_number(cls, number: int) -> ObjectFormat:
-        """The format with that number in log.proto. 0, which an undecided repository has, reads
-        as SHA-1. Raises InvalidArgument for any other number."""
+        """Returns the format with that number in log.proto. 0, which an undecided repository has,
+        reads as SHA-1. Raises InvalidArgument for any other number.
+        """
         if number == 0:
             return cls.SHA1
         for candidate in cls:

@@ -31,7 +31,9 @@ def _clearing_errors(operation: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class IsolatedSocket(ssl.SSLSocket):
-    """A TLS socket that leaves no error in its thread. Set it as a context's `sslsocket_class`."""
+    """A TLS socket that clears OpenSSL's per-thread error queue, so that its failure cannot affect
+    other connections. Set it as a context's `sslsocket_class`.
+    """
 
     # All other reads and writes call these.
     do_handshake = _clearing_errors(ssl.SSLSocket.do_handshake)

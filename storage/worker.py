@@ -7,8 +7,8 @@ On a node it is a fork of storage/worker_template.py. Without a template, it is 
 Owns the process: its limits, its pipes, and what becomes of an exception. The messages of
 storage/workers/jobs.py come in on standard input and go out on what was standard output.
 
-Must not know what a job does. A hostile pack can cause an error or kill this process; the pool
-turns both into a refusal of that one job.
+A hostile pack can cause an error or kill this process; the pool turns both into a refusal of that
+one job.
 """
 
 from __future__ import annotations

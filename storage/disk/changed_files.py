@@ -1,7 +1,4 @@
-"""Detects whether files have changed since they were read.
-
-Must not know their content.
-"""
+"""Detects whether files have changed since they were read."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a nod
 
 
 def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:
-    """A value that changes when one of the files changes or disappears. Blocks."""
+    """Returns a value that changes when one of the files changes or disappears. Blocks."""
     seen: list[object] = []
     for path in paths:
         try:

@@ -1,4 +1,4 @@
-"""Small JSON files with a checksum, in the member `crc32`.
+"""Reads and writes small JSON files that carry their own checksum in a `crc32` field.
 
 Releases before 0.12.0 wrote these files without it, so such a file is accepted.
 """

@@ -1,6 +1,7 @@
-"""The folders of repositories as a cache: when each was used, and taking packs out of them.
+"""Supports the eviction of packs from this node's disk: finds when each repository was last used,
+and deletes its pack files.
 
-Must not know why a pack may go. The caller keeps apply away meanwhile. OSError passes through.
+The caller must keep log entries from being applied meanwhile. OSError passes through.
 """
 
 from __future__ import annotations
@@ -26,14 +27,15 @@ _SETTINGS = {"HEAD", "config"}
 
 
 def folder_of(layout: GroupLayout, repository_id: str) -> Path:
-    """The repository's folder, also while the repository is deleted."""
+    """Returns the repository's folder, which is in retired/ if the repository is deleted."""
     home = layout.repository(repository_id)
     return home if home.is_dir() else layout.retired / home.name
 
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
-    """The Unix time of each folder's last use, with its repository's id. 0 for a deleted one.
-    A living repository's folder is left out if eviction has taken all its packs."""
+    """Yields the Unix time of each folder's last use, with its repository's id. 0 for a deleted
+    one. A living repository's folder is left out if eviction has taken all its packs.
+    """
     yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
     for repository_id in names_in(layout.repositories, ".git"):
         with contextlib.suppress(FileNotFoundError):
@@ -43,12 +45,13 @@ def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
 
 
 def use_mark(layout: GroupLayout, repository_id: str) -> Path:
-    """The path whose time of modification is the repository's last use. A push sets it too."""
+    """Returns the path whose mtime records when the repository was last used. A push
+    sets it too."""
     return layout.repository(repository_id) / _PACKS
 
 
 def pack_sizes(folder: Path) -> dict[bytes, int]:
-    """The bytes of each pack and its index in a repository's folder."""
+    """Returns the bytes of each pack and its index in a repository's folder."""
     sizes: dict[bytes, int] = {}
     for path in (folder / _PACKS).glob("pack-*"):
         with contextlib.suppress(ValueError, FileNotFoundError):

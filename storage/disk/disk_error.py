@@ -1,8 +1,8 @@
-"""A node's note of a disk error: the file `disk-error` in the data directory.
+"""Records an I/O error of a node's disk in the marker file `disk-error` in the data directory.
 
 No node starts while the file exists, so a service manager may restart the node freely. The file
-goes away with the disk, and no export or archive holds it. Owns the file and its words; must not
-know which errors are noted (rpc/node/disk_watch.py).
+goes away with the disk, and no export or archive holds it. rpc/node/disk_watch.py decides which
+errors are recorded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FILE_NAME = "disk-error"
 
 
 def note_of(what: str) -> str:
-    """The note of an error that happens now."""
+    """Returns the text to record for a disk error: the current time, and `what` happened."""
     return f"at {datetime.datetime.now(datetime.UTC):%Y-%m-%dT%H:%M:%SZ}: {what}"
 
 
@@ -74,6 +74,8 @@ def next_step(config: Path | str = "FILE") -> str:
 
 
 def refuse_noted(data_dir: Path, config: Path | str = "FILE") -> None:
-    """Refuses to build a cluster on a disk with a recorded error. Raises Rejected, OSError."""
+    """Raises Rejected if a disk error is recorded, so that no cluster is built on that disk. Raises
+    Rejected, OSError.
+    """
     if (note := read_note(data_dir)) is not None:
         raise Rejected(finding(data_dir, note), unchanged=True, next_step=next_step(config))

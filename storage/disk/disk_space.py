@@ -114,12 +114,14 @@ _spares: dict[Path, _Spare] = {}
 
 
 def keep_spare(data_dir: Path) -> None:
-    """Lets `reclaim_space` free the space preallocated there, also by an earlier process."""
+    """Registers the preallocated spare space in `data_dir`, so that `reclaim_space` can free it
+    when the disk is full, even if an earlier process allocated it.
+    """
     _spares.setdefault(data_dir, _Spare(data_dir))
 
 
 def hides_full_disk(error: sqlite3.Error, folder: Path) -> bool:
-    """Returns whether a full disk explains an SQLite error that names no cause.
+    """Returns whether an unspecific SQLite error was caused by a full disk.
 
     A trial in `folder` decides, so quotas and inodes count too.
     """
@@ -137,7 +139,8 @@ def hides_full_disk(error: sqlite3.Error, folder: Path) -> bool:
 
 
 def reclaim_space(error: OSError | sqlite3.Error) -> bool:
-    """Frees spare space if `error` means a full disk; returns whether to retry a small write.
+    """Frees preallocated spare space if `error` means a full disk; returns whether to retry a small
+    write.
 
     Retry the write, the transaction or a whole new file, but never the fsync of the same file.
     """
@@ -188,32 +191,37 @@ class DiskReserve:
         return self._reserve_bytes
 
     def free_bytes(self) -> int:
-        """Bytes that this user may still write."""
+        """Returns the bytes of disk space that this user may still write."""
         self._measure()
         return self._free_bytes
 
     def total_bytes(self) -> int:
-        """The size of the file system."""
+        """Returns the size of the file system."""
         self._measure()
         return self._total_bytes
 
     def free_inodes(self) -> int | None:
-        """Files that this user may still make; None: the file system makes inodes as it needs
-        them."""
+        """Returns the number of free inodes, or None if the file system allocates inodes
+        dynamically.
+        """
         self._measure()
         return self._free_inodes
 
     def lack(self) -> Lack:
-        """Returns what is below its reserve: "bytes", "inodes", or "" for neither."""
+        """Returns which resource has fallen below its reserve: "bytes", "inodes", or "" for
+        neither.
+        """
         self._measure()
         return self._low
 
     def low(self) -> bool:
-        """Whether free space is below the reserve, so that no new write may begin."""
+        """Returns whether free space is below the reserve, so that no new write may begin."""
         return bool(self.lack())
 
     def full(self) -> bool:
-        """Whether free space is below half the reserve, so that even peers' data is refused."""
+        """Returns whether free space is below half the reserve, so that even peers' data is
+        refused.
+        """
         self._measure()
         return bool(self._full)
 
@@ -222,14 +230,16 @@ class DiskReserve:
         self._checked_at = float("-inf")
 
     def check_new(self, size_bytes: int = 0) -> None:
-        """Raises StorageFull when `size_bytes` of something new would not leave the reserve."""
+        """Raises StorageFull if writing `size_bytes` of new data would leave less free space than
+        the reserve.
+        """
         if self.lack() == "inodes":
             raise self._no_inodes(self._reserve_inodes)
         if self._reserve_bytes and (self.low() or self._lacks(size_bytes, self._reserve_bytes)):
             raise self._refusal(self._reserve_bytes)
 
     async def await_space(self, size_bytes: int = 0) -> None:
-        """Checks the space like `check_new`, but tries evicting before it fails.
+        """Checks the free space like `check_new`, but tries to evict packs before it fails.
 
         Also raises what `evict` raises.
         """
@@ -245,7 +255,9 @@ class DiskReserve:
             self.check_new(size_bytes)
 
     def check_taken_over(self, size_bytes: int) -> None:
-        """Raises StorageFull if `size_bytes` from a peer would not leave half the reserve."""
+        """Raises StorageFull if storing `size_bytes` from a peer would leave less than half the
+        reserve free.
+        """
         mark = self._reserve_bytes // 2
         if self.full() and self._full == "inodes":
             raise self._no_inodes(self._reserve_inodes // 2)
@@ -253,7 +265,9 @@ class DiskReserve:
             raise self._refusal(mark)
 
     def lacks_spare(self) -> bool:
-        """Whether spare space is missing here, and may be allocated without filling the disk."""
+        """Returns whether some of the preallocated spare space was used up, and the disk has enough
+        free space to allocate it again.
+        """
         spare = _spares.get(self._path)
         if spare is None or self.full():
             return False
@@ -264,7 +278,9 @@ class DiskReserve:
         return missing > 0 or missing_inodes > 0
 
     def renew_spare(self) -> None:
-        """Preallocates all spare bytes and inodes again. Blocks; raises OSError."""
+        """Preallocates the spare bytes and inodes that are freed when the disk fills up. Blocks;
+        raises OSError.
+        """
         _spares[self._path].allocate(self._spare_bytes, self._spare_inodes)
 
     @property

@@ -1,7 +1,7 @@
-"""Makes the folders of many forks with one round of syncs.
+"""Creates the folders of many forks at once, with one batch of fsyncs.
 
-A fork's folder has no file of its own: HEAD, config, packs, derived files and peeled tags are
-links to the source's files. Must not know the state. OSError passes through.
+A fork's folder has no file of its own: HEAD, config, packs, derived files and peeled tags are links
+to the source's files. OSError passes through.
 """
 
 from __future__ import annotations

@@ -25,7 +25,9 @@ def retired_packs(layout: GroupLayout) -> set[bytes]:
 
 
 def names_in(folder: Path, suffix: str) -> Iterator[str]:
-    """The names in a folder that end with `suffix`, without it; none if the folder is missing."""
+    """Yields the names in a folder that end with `suffix`, without it; none if the folder is
+    missing.
+    """
     with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(suffix):
@@ -33,13 +35,14 @@ def names_in(folder: Path, suffix: str) -> Iterator[str]:
 
 
 def repository_ids(layout: GroupLayout) -> Iterator[str]:
-    """The ids of the repositories that have a folder and are not retired."""
+    """Yields the ids of the repositories that have a folder and are not retired."""
     return names_in(layout.repositories, ".git")
 
 
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
-    """Whether a repository in `parent` has the pack and its index. Works on text, because callers
-    ask for every pack of a node, and a Path costs more than the disk access."""
+    """Returns whether a repository in `parent` has the pack and its index. Works on text, because
+    callers ask for every pack of a node, and a Path costs more than the disk access.
+    """
     stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"
     return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
 
@@ -47,8 +50,9 @@ def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
 def repository_packs(
     layout: GroupLayout, among: Iterable[str] | None = None
 ) -> Iterator[tuple[str, bytes]]:
-    """Yields (repository id, digest) for each pack that has a .pack or an .idx, in the repositories
-    `among` these, or in all."""
+    """Yields (repository id, digest) for each pack that has a .pack or an .idx file, in all
+    repositories or only in those listed in `among`.
+    """
     for repository_id in repository_ids(layout) if among is None else among:
         named = _named_packs(pack_folder(layout.repositories, repository_id))
         yield from ((repository_id, digest) for digest in sorted(named))

@@ -16,9 +16,9 @@
       damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
       damaged/suspects/<sha256>, .unmapped     packs that could not be read (unreadable_packs.py)
 
-Owns where a file lies and that a move is durable when the call returns. Must not know what a pack
-holds, nor why it moves. Every function is idempotent: apply repeats them after a crash.
-OSError passes through; apply turns it into the end of the process.
+Owns where a file lies and that a move is durable when the call returns. Every function is
+idempotent: apply repeats them after a crash. OSError passes through; apply turns it into the end of
+the process.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class PackNowhere(FileNotFoundError):
 
 
 def new_repository_id() -> str:
-    """A fresh repository id: 32 lowercase hex digits, never reused."""
+    """Returns a fresh repository id: 32 lowercase hex digits, never reused."""
     return uuid.uuid4().hex
 
 
@@ -107,35 +107,36 @@ class GroupLayout:
         self.lfs = self.state_dir / "lfs"  # made with the first file
 
     def repository(self, repository_id: str) -> Path:
-        """The bare repository of that id."""
+        """Returns the bare repository of that id."""
         return self.repositories / _folder_name(repository_id)
 
     def repository_text(self, repository_id: str) -> str:
-        """The same path as text, which is several times cheaper to build."""
+        """Returns the same path as text, which is several times cheaper to build."""
         return f"{self.repositories}/{_folder_name(repository_id)}"
 
     def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-        """The .pack and .idx of a promoted pack."""
+        """Returns the .pack and .idx of a promoted pack."""
         repository = self.repository(repository_id)
         pack, index = pack_places(digest)  # each `/` between paths costs time
         return repository / pack, repository / index
 
     def deleted_pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-        """The paths of a pack and its index while the repository is deleted."""
+        """Returns the paths of a pack and its index in a deleted repository, which
+        is in retired/."""
         stem = f"{self.repository(repository_id).name}/objects/pack/pack-{_checked_hex(digest)}"
         return self.retired / f"{stem}.pack", self.retired / f"{stem}.idx"
 
     def quarantine_paths(self, digest: bytes) -> tuple[Path, Path]:
-        """The .pack and .idx of a staged pack."""
+        """Returns the .pack and .idx of a staged pack."""
         name = _checked_hex(digest)
         return self.quarantine / f"{name}.pack", self.quarantine / f"{name}.idx"
 
     def quarantine_derived(self, digest: bytes, kind: str) -> Path:
-        """A derived file of a staged pack."""
+        """Returns a derived file of a staged pack."""
         return self.quarantine / f"{_checked_hex(digest)}.{kind}"
 
     def retired_pack_paths(self, digest: bytes) -> tuple[Path, Path]:
-        """The .pack and .idx of a pack that a transaction removed from its repository."""
+        """Returns the .pack and .idx of a pack that a transaction removed from its repository."""
         name = f"pack-{_checked_hex(digest)}"
         folder = self.retired_pack_folder
         return folder / f"{name}.pack", folder / f"{name}.idx"
@@ -150,13 +151,16 @@ class GroupLayout:
         ]
 
     def lfs_path(self, oid: bytes) -> Path:
-        """The LFS file with that SHA-256, for all repositories of the group."""
+        """Returns the path of the LFS file with that SHA-256, which all repositories of the group
+        share.
+        """
         name = _checked_hex(oid)
         return self.lfs / f"{name[:2]}/{name}"
 
     def new_upload(self) -> Path:
-        """A fresh name for a file that is about to come in; nothing is created. The name has this
-        process's id, so that a starting edge leaves the files of its core alone."""
+        """Returns a unique temporary path in quarantine for an incoming file, without creating it.
+        The name has this process's id, so that a starting edge leaves the files of its core alone.
+        """
         return self.quarantine / f"upload-{os.getpid()}-{uuid.uuid4().hex}.tmp"
 
     def create(self) -> None:
@@ -287,7 +291,9 @@ def ensure_repositories(
 def create_repositories(
     layout: GroupLayout, homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_paths
 ) -> None:
-    """Creates empty repositories at these paths, durably, with one call of `sync`."""
+    """Creates empty bare repositories at the paths `homes`, and makes them durable with one call of
+    `sync`.
+    """
     first: dict[ObjectFormat, Path] = {}
     for home, object_format in homes.items():
         building = begin_repository(home)
@@ -314,7 +320,9 @@ def begin_repository(home: Path) -> Path:
 
 
 def finish_repositories(homes: Collection[Path]) -> None:
-    """Gives the folders their final names, durably. Their contents must be durable."""
+    """Renames the temporary folders from `begin_repository` to their final names, and fsyncs their
+    parents. Their contents must be durable.
+    """
     for home in homes:
         failpoint("layout.repository.before_rename")
         os.rename(f"{str(home).removesuffix('.git')}.tmp", home)  # a Path costs as much again
@@ -352,7 +360,9 @@ def sync_moved_packs(layout: GroupLayout, folders: Iterable[Path]) -> None:
 def move_pack(
     layout: GroupLayout, digest: bytes, targets: tuple[Path, Path], holders: Iterable[str]
 ) -> None:
-    """Moves a pack's files out of quarantine, or links a copy. The caller syncs the folders."""
+    """Moves a pack's files from quarantine to `targets`, or hard-links them from another repository
+    that has the pack. The caller syncs the folders.
+    """
     likely = _likely_folders(layout, holders)
     for source, target in zip(layout.quarantine_paths(digest), targets, strict=True):
         failpoint("layout.promote.before_rename")

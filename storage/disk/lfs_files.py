@@ -1,9 +1,9 @@
-"""The files of Git LFS on a node's disk: one folder for each group, in which a file lies once.
+"""Stores Git LFS files on a node's disk, once per Raft group, named by their SHA-256.
 
     groups/<group>/lfs/<first two digits>/<sha256>
 
-A file gets that name only when it is whole, has that hash and is durable. Must not know which
-repository may read a file. Blocking code; OSError passes through.
+A file gets that name only when it is whole, has that hash and is durable. Blocking code; OSError
+passes through.
 """
 
 from __future__ import annotations
@@ -33,17 +33,19 @@ class WrongContent(InvalidArgument):
 
 
 def lfs_name(oid: bytes) -> bytes:
-    """The name of a file among packs. It is one byte longer than the digest of any pack."""
+    """Returns an LFS file's id with a tag byte, so that it can be listed together with pack
+    digests. It is one byte longer than the digest of any pack.
+    """
     return _TAG + oid
 
 
 def lfs_oid(name: bytes) -> bytes | None:
-    """The oid in an `lfs_name`; None for the digest of a pack."""
+    """Returns the oid in an `lfs_name`; None for the digest of a pack."""
     return name[1:] if len(name) == DIGEST_BYTES + 1 and name.startswith(_TAG) else None
 
 
 def described(name: bytes) -> str:
-    """A pack or an LFS file, for messages."""
+    """Returns "pack DIGEST" or "LFS file OID", for use in messages."""
     oid = lfs_oid(name)
     return f"pack {name.hex()}" if oid is None else f"LFS file {oid.hex()}"
 
@@ -82,7 +84,9 @@ class LfsWriter:
             self._write(chunks)
 
     def finish(self, chunks: Iterable[bytes] = ()) -> None:
-        """Writes the rest; returns once the file is durable in its place. Raises WrongContent."""
+        """Writes the last chunks, verifies the file, and moves it durably to its final path. Raises
+        WrongContent.
+        """
         with self._lock:
             self._write(chunks)
             check_content(self._oid, self._size, self._hash.digest(), self._written)
@@ -185,7 +189,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
 
 
 def is_lfs_file_there(layout: GroupLayout, oid: bytes, size: int) -> bool:
-    """Whether the file is in its place, with its size."""
+    """Returns whether the LFS file exists on disk and has the expected size."""
     try:
         return layout.lfs_path(oid).stat().st_size == size
     except FileNotFoundError:
@@ -193,12 +197,12 @@ def is_lfs_file_there(layout: GroupLayout, oid: bytes, size: int) -> bool:
 
 
 def lfs_folders(layout: GroupLayout) -> list[Path]:
-    """The folders that hold the group's files."""
+    """Returns the folders that hold the group's files."""
     return sorted(layout.lfs.glob("??"))
 
 
 def lfs_oids_in(folder: Path) -> Iterator[bytes]:
-    """The files in one of `lfs_folders`, regardless of the node's state."""
+    """Yields the files in one of `lfs_folders`, regardless of the node's state."""
     for name in os.listdir(folder):
         if len(name) == 2 * DIGEST_BYTES:
             with contextlib.suppress(ValueError):  # not a file of quorepo

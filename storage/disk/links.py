@@ -1,8 +1,7 @@
 """Hard-links a file, even when it has reached the file system's link limit (ext4: 65,000).
 
 A file without free links is copied once, into a folder of copies. Later names link to that copy, in
-every process and after a restart, until the copy has no free links either. Must not know why files
-are shared. OSError passes through.
+every process and after a restart, until the copy has no free links either. OSError passes through.
 """
 
 from __future__ import annotations
@@ -37,7 +36,8 @@ class CopyFailed(OSError):
 
 
 def share(source: Path | str, target: Path | str, copies: Path, name: str = "") -> None:
-    """Links `target` to `source`, or to a copy of it. The caller syncs the target's folder.
+    """Hard-links `target` to `source`, or to a copy of it if `source` has reached the link limit.
+    The caller syncs the target's folder.
 
     `name` is the file's name in a repository, if the target has another one. Raises CopyFailed.
     """
@@ -59,8 +59,9 @@ def share(source: Path | str, target: Path | str, copies: Path, name: str = "") 
 
 
 def needs_copy(source: Path, copies: Path) -> bool:
-    """Whether `share` would copy a repository's file now. It tries, because pathconf(3) knows the
-    limits of only a few file systems."""
+    """Returns whether a file has reached the hard link limit, so that `share` would have to copy
+    it. It tries, because pathconf(3) knows the limits of only a few file systems.
+    """
     copies.mkdir(mode=0o700, exist_ok=True)
     probe = copies / f"{uuid.uuid4().hex}.tmp"
     try:

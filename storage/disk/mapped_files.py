@@ -1,4 +1,4 @@
-"""Handles unreadable blocks in files that are mapped into memory. Must not know their formats.
+"""Handles unreadable blocks in files that are mapped into memory.
 
 Where `read` fails with EIO, a mapping kills the process with SIGBUS, and Python cannot recover from
 that. So a file that is about to be hashed is read once before. For the other reads, the dying
@@ -61,7 +61,7 @@ def map_derived(path: Path) -> mmap.mmap | None:
 
 
 def discard_derived(path: Path) -> None:
-    """Deletes a damaged derived file, and makes the processes that have it mapped let go of it."""
+    """Deletes a damaged derived file, and makes the processes that have mapped it unmap it."""
     with contextlib.suppress(OSError):  # another process was quicker
         path.unlink()
         if found := _STORED_FILE.fullmatch(str(path)):
@@ -69,7 +69,9 @@ def discard_derived(path: Path) -> None:
 
 
 class UnmappedFile:
-    """A slow substitute for a read-only mapping, which raises where that would kill the process."""
+    """A slow substitute for a read-only mmap, which raises an exception on a read error instead of
+    causing a SIGBUS.
+    """
 
     def __init__(self, file: BinaryIO, error_at: Callable[[int, str], Exception]) -> None:
         """`error_at` makes the exception for a failed read from its offset and its reason."""

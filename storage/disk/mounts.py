@@ -1,4 +1,5 @@
-"""Finds the folders of a data directory that no rename or hard link can reach. Writes nothing.
+"""Finds the folders of a data directory that are on another mount, so that renames and hard links
+into them fail with EXDEV. Writes nothing.
 
 Only files of repositories move between folders (layout.py). So the journal, the votes, the audit
 log and a group's folder as a whole may each lie on a mount of their own.
@@ -15,7 +16,7 @@ from quorepo.storage.disk.layout import GroupLayout
 
 
 def is_apart(one: Path, other: Path) -> bool:
-    """Returns whether a file cannot be renamed from one folder into the other.
+    """Returns whether two folders are on different mounts, so that a rename between them fails.
 
     A folder that does not exist yet counts as the one in which it would be created.
     """
@@ -31,7 +32,8 @@ def is_apart(one: Path, other: Path) -> bool:
 
 
 def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
-    """Yields the folders that pushes, merges or deletions cannot move a file into.
+    """Yields the folders that are on another mount than the quarantine, although pushes, merges or
+    deletions must rename files into them.
 
     Every file starts in the quarantine. The node ends when such a move fails.
     """

@@ -1,4 +1,5 @@
-"""Finds the user that a node's files belong to, and keeps root from leaving its own among them.
+"""Finds the user who owns a node's files, and keeps commands run as root from creating root-owned
+files among them.
 
 A node's files are private, so the service cannot open one that root has created or replaced.
 """
@@ -76,7 +77,9 @@ def refuse_root(data_dir: Path) -> None:
 
 @contextlib.contextmanager
 def owned_like(model: Path, paths: Sequence[Path]) -> Iterator[None]:
-    """Gives those of `paths` that root creates or replaces in the block to the owner of `model`."""
+    """Changes the owner of each of `paths` that root creates or replaces inside the `with` block to
+    the owner of `model`.
+    """
     if os.geteuid() != 0 or not model.exists():
         yield
         return

@@ -1,7 +1,7 @@
 """Schedules of periodic jobs that survive restarts, for the edge, the core and the archiver.
 
 Each job has one small file in `<data_dir>/schedules/`. Times are those of the wall clock, so a job
-polls its schedule instead of sleeping for an interval. Must not know what a job does.
+polls its schedule instead of sleeping for an interval.
 """
 
 from __future__ import annotations

@@ -99,7 +99,9 @@ def _fsync_each(descriptors: Sequence[int]) -> None:
 
 
 def start_writing(descriptors: Sequence[int]) -> None:
-    """Lets the disk begin, so that a later sync waits less. Not every kernel has such a call."""
+    """Starts writeback of these files, so that a later fsync is faster. Not every kernel has such a
+    call.
+    """
     if _sync_file_range is not None:
         start = ctypes.c_int64(0)
         for descriptor in descriptors:

@@ -49,7 +49,7 @@ def unmapped_marker(layout: GroupLayout, digest: bytes) -> Path:
 
 
 def expire_open_files(layout: GroupLayout) -> None:
-    """Makes all processes reopen their packs and derived files, and rebuild their cached answers.
+    """Makes all processes reopen their packs and derived files, and rebuild their cached responses.
 
     They compare the folder's timestamp (`pack_set.healed_ns`). Raises OSError.
     """

@@ -1,7 +1,8 @@
-"""Writes pack files now and syncs them later, while a log still holds their bytes.
+"""Writes pack files without an fsync and syncs them later, which is safe while the Raft log still
+holds their bytes.
 
-The caller must be able to write such a pack again after a power cut. Must not know the log. OSError
-passes through. Paths are texts here, because building a `Path` costs more than a system call.
+The caller must be able to write such a pack again after a power cut. OSError passes through. Paths
+are strings here, because building a `Path` costs more than a system call.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ def store_pack(
     index: bytes,
     spares: list[str] | None = None,
 ) -> None:
-    """Writes a pack into its repository, whole, and not durably yet: `sync_packs` does that.
+    """Writes a pack and its index into the repository without an fsync; `sync_packs` makes them
+    durable later.
 
     Overwrites files of the same names, which a power cut may have left incomplete. Uses up empty
     files from `spares`, and creates a new file if a spare was swept meanwhile.

@@ -1,9 +1,8 @@
 """Merges packs into one durable pack in quarantine, with its index and derived files.
 
 Runs in a worker. `storage/maintenance/delta_search.py` makes new deltas, and
-`storage/maintenance/merger.py` writes the entries. Must not know which packs are worth merging, nor
-what a transaction makes of the result; every replica checks that against the old packs
-(replacement.py).
+`storage/maintenance/merger.py` writes the entries. Every replica checks the result against the old
+packs (replacement.py).
 """
 
 from __future__ import annotations

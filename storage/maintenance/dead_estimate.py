@@ -1,8 +1,9 @@
-"""Estimates a repository's dead bytes from the tables of fetches, without a walk over its trees.
+"""Estimates how many bytes of a repository are unreachable, from the precomputed tables that serve
+fetches and without reading its trees.
 
-What a clone of all retained refs would take is alive, so no more than the rest can be dead. But the
-tables are derived files that no replica checks. An estimate may therefore only put off a walk
-(retention.py), and never decides that an object goes.
+What a clone of all retained refs would include is reachable, so at most the rest is garbage. But
+the tables are derived files that no replica checks. An estimate may therefore only postpone a full
+walk (retention.py), and never decides that an object is deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from quorepo.storage.packs.packfile import PackFile
 
 
 class Estimate(NamedTuple):
-    """An upper bound of what a prune would find dead."""
+    """An upper bound on the unreachable bytes that a prune would find."""
 
     dead_bytes: int  # of objects and LFS files
     spares_shared: bool  # a shared pack has more dead objects, and stays for its live ones

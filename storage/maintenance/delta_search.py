@@ -1,8 +1,7 @@
-"""Chooses which objects of a merge get new deltas, and against which bases.
+"""Chooses which objects get new deltas when packs are merged, and against which bases.
 
 As in git, the newest version of a file is whole and older ones are deltas, so the newest files are
-read fastest. Objects that the search leaves out keep their stored form. Must not know how an entry
-is encoded.
+read fastest. Objects that the search leaves out keep their stored form.
 """
 
 from __future__ import annotations
@@ -68,7 +67,9 @@ class _Stored(Struct):
 
 
 class DeltaSearch:
-    """Writes the trees and blobs of a merge, lineage by lineage."""
+    """Writes the trees and blobs of a merged pack, and searches for deltas among the versions of
+    each path.
+    """
 
     def __init__(
         self, merger: Merger, packs: SourcePacks, options: SearchOptions, islands: Islands | None

@@ -1,9 +1,9 @@
-"""Sorts the objects of a merge by the refs that reach them, like git's delta islands.
+"""Groups the objects of packs that are being merged by the refs that reach them, like git's delta
+islands.
 
 A clone takes the default branch, or all branches and tags. It must encode an object again if the
 base of its delta is not among those. So a base belongs to the island of its delta, or to a lower
-one. Only the commits of the merged packs count, and a wrong island costs only time or bytes. Must
-not know how a delta is made or written.
+one. Only the commits of the merged packs count, and a wrong island costs only time or bytes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ _RANKS_AT_ONCE: Final = 1000  # bounds the memory
 
 
 class Islands:
-    """The island of each object in some packs of a repository."""
+    """Assigns each object to a delta island: the default branch, other branches and tags, or the
+    rest.
+    """
 
     def __init__(
         self,
@@ -70,7 +72,7 @@ class Islands:
         return self._by_number[self._largest.number_at(offset)]
 
     def allows(self, oid: bytes, base: bytes) -> bool:
-        """Tells whether an object may be a delta of `base`."""
+        """Returns whether the delta islands allow storing an object as a delta against `base`."""
         if self._is_single or (island := self.of(oid)) == OTHERS or self.of(base) <= island:
             return True
         return self._is_too_large(oid)

@@ -58,6 +58,7 @@ class Bound(NamedTuple):
     object_count: int = sys.maxsize
 
     def holds(self, packs: Sequence[PackSize]) -> bool:
+        """Returns whether the packs together fit within both limits."""
         return (
             sum(pack.pack_bytes for pack in packs) <= self.pack_bytes
             and sum(pack.object_count for pack in packs) <= self.object_count
@@ -87,8 +88,8 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
 
 
 def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """Chooses like `geometric`, but only enough small packs to leave a third of `packs_max`, plus
-    those that follow without a gap in size.
+    """Chooses like `geometric`, but merges fewer packs: only enough small ones to get down to a
+    third of `packs_max`, plus the next ones of similar size.
 
     Every replica checks every copy of an object. Under steady pushes this makes half as many
     copies, because packs of about one size wait for each other instead of being merged in pairs.
@@ -119,7 +120,8 @@ def without_history(packs: Sequence[PackSize]) -> list[PackSize]:
 
 
 def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[PackSize]:
-    """Returns the packs for one merge: those that `choose` picks, if they fit the bound.
+    """Returns the packs that `choose` picks for one merge, reduced if necessary to fit the size
+    limits in `bound`.
 
     Otherwise `choose` sees only the packs of up to half the bound, and the run takes the smallest
     of its choice. A larger pack might never find a partner of its size, and every run would copy
@@ -151,7 +153,8 @@ def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
 
 
 def keeping_shared(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Leaves out each shared pack that has over half of a run's bytes or objects.
+    """Excludes from a merge each pack that is shared with forks and makes up over half of the
+    merge's bytes or objects.
 
     Forks keep the packs that their source replaces. So the source copies an object only into a pack
     of twice the size, which bounds the copies by a logarithm, however many forks there are.
@@ -201,7 +204,8 @@ def grouped_by_age(
 
 
 def across_ages(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:
-    """Returns the choices for a merge that must mix ages, the better first.
+    """Returns candidate sets of packs for a merge that has to combine packs of different ages, the
+    best first.
 
     The oldest group is spared until a prune can take it, and then joins the others. So under
     repeated merges, each object is in an old pack at some time within two grace times.
@@ -217,8 +221,8 @@ def across_ages(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> l
 
 
 def most_unreachable(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackSize]:
-    """Chooses the packs to rewrite, given each pack's dead bytes. Packs with the largest dead part
-    come first, up to `bytes_max` in total.
+    """Chooses the packs that a prune rewrites, given each pack's unreachable bytes. Packs with the
+    largest dead part come first, up to `bytes_max` in total.
     """
     chosen: list[PackSize] = []
     total = 0
@@ -239,7 +243,8 @@ def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
 
 
 def turns_without_walk(created: int, covered: int) -> range:
-    """Returns the turns in which an estimate of a repository's dead bytes may replace a walk.
+    """Returns the maintenance intervals (see `turn_of`) in which an estimate of a repository's
+    unreachable bytes may replace a full reachability walk.
 
     Walks fall due at fixed distances from the turn in which it was `created`, so all nodes agree on
     them without a record. None is owed for the turns up to `covered`.

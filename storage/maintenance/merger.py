@@ -1,7 +1,6 @@
 """Writes the entries of a merged pack: each object once, and every base before its deltas.
 
-Owns the choice among an object's stored copies, and the depth of delta chains. Must not know paths
-or history.
+Owns the choice among an object's stored copies, and the depth of delta chains.
 
 A delta names only a base that is written already. So all deltas become OFS_DELTA, and no cycle can
 form, even if two packs hold two objects as deltas of each other.
@@ -54,7 +53,9 @@ Location = tuple[PackFile, int]  # a pack, and the offset of an entry
 
 
 class SourcePacks(PackSet):
-    """The packs of one merge. One table lists the smaller packs, which may be a thousand."""
+    """The input packs of a merge. One lookup table covers the smaller packs, of which there may be
+    a thousand.
+    """
 
     def __init__(self, packs: PackSet) -> None:
         super().__init__(packs.packs, packs.object_format)

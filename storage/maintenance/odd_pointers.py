@@ -1,4 +1,6 @@
-"""The job that finds LFS pointers whose blob ids can't be computed from their files."""
+"""The job that finds non-canonical LFS pointers, whose blob ids can't be computed from the LFS
+file's id and size.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ _by_pack: LRUCache[bytes, _Search] = LRUCache(_PACKS_CACHED_MAX)
 
 
 class OddPointers(Struct):
-    """The result of `FindOddPointers` for the packs that it has searched to their end."""
+    """The result of `FindOddPointers`: the non-canonical LFS pointers in the packs that it has
+    searched completely.
+    """
 
     pointers: dict[bytes, bytes]  # LFS ids by blob ids
     searched: set[bytes]  # digests

@@ -44,7 +44,7 @@ def retained_objects(
 
 
 def dead_bytes(pack: PackFile, retained: Container[bytes]) -> int:
-    """Returns the bytes of a pack's objects that are not retained."""
+    """Returns the stored size of a pack's objects that are not in `retained`."""
     return sum(end - offset for offset, end, oid in pack.iter_entries() if oid not in retained)
 
 

@@ -1,7 +1,6 @@
 """Finds the versions of each file and folder among the packs of a merge, the newest first.
 
-The packs may hold any part of a history, so a missing commit or tree just ends a step. Must not
-know how a delta is made or written.
+The packs may hold any part of a history, so a missing commit or tree just ends a step.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _OBJECTS_MAX: Final = 1_000_000  # about 250 MB; older objects keep their stored
 
 
 class Version(NamedTuple):
-    """A tree or a blob, and what stands at its path in a neighbouring commit."""
+    """A tree or blob, and the object at the same path in an adjacent commit."""
 
     oid: bytes
     neighbour: bytes | None
@@ -42,7 +41,7 @@ class VersionWalk:
         self._trees = TreeEntries(packs)
 
     def run(self, head: bytes | None, done: PackFile | None, must_stop: Callable[[], bool]) -> None:
-        """Collects the lineages, from `head` first.
+        """Walks the commits, starting at `head`, and collects the versions of each path.
 
         Of the pack `done`, which was searched before, it visits only the tips and the parents of
         other packs' commits.

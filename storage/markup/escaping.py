@@ -11,22 +11,30 @@ HTML_LENGTH_MAX = 4_000_000  # of one file; a short text can make a long page
 
 
 def code_html(text: str) -> str:
-    """Escapes code, and shows the numbers of the characters that a browser would hide or obey."""
+    """Escapes code as HTML, and shows invisible and bidirectional control characters as their code
+    points.
+    """
     return isolate_phrases(token_html(text))
 
 
 def file_html(path: str, text: str) -> str:
-    """Escapes lines of a file as `code_html` does, but keeps the sentences of prose together."""
+    """Escapes lines of a file as `code_html` does, but keeps right-to-left sentences in reading
+    order if the file is prose.
+    """
     return isolate_file(path, token_html(text))
 
 
 def token_html(text: str) -> str:
-    """Escapes a part of a line as `code_html` does, but isolates no right-to-left text."""
+    """Escapes a part of a line as `code_html` does, but does not wrap right-to-left text in
+    `<bdi>`.
+    """
     return marked_html(html.escape(text, quote=False))
 
 
 def marked_html(escaped: str) -> str:
-    """Marks the invisible characters of text that is already escaped and has no tags."""
+    """Shows invisible characters as their code points, in text that is already escaped and has no
+    tags.
+    """
     return replace_invisible(escaped, _numbered)
 
 

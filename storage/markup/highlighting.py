@@ -52,7 +52,9 @@ _CODE_BLOCKS = {
 
 
 def highlight_file(name: str, lines: list[str], cpu_s: float) -> tuple[list[str], str]:
-    """The HTML of each line, and the language. No lines if they cannot be highlighted in time."""
+    """Returns the highlighted HTML of each line, and the name of the language. No lines if they
+    cannot be highlighted in time.
+    """
     with CpuBudget(cpu_s) as budget:
         try:
             return highlight_start(name, lines, len(lines), budget)
@@ -63,7 +65,9 @@ def highlight_file(name: str, lines: list[str], cpu_s: float) -> tuple[list[str]
 def highlight_start(
     name: str, lines: list[str], count: int, budget: CpuBudget
 ) -> tuple[list[str], str]:
-    """The HTML of at least the first `count` lines, and the language. Raises CpuTimeSpent."""
+    """Highlights at least the first `count` lines; returns their HTML and the name of the language.
+    Raises CpuTimeSpent.
+    """
     start = "\n".join(lines[:50])[:_GUESSED_FROM]
     kind = budget.call(find_lexer_class_for_filename, name, start)
     if kind is None and (interpreter := _INTERPRETER.match(start)):
@@ -74,7 +78,9 @@ def highlight_start(
 
 
 def highlight_fence(language: str, code: str, budget: CpuBudget) -> str:
-    """The HTML of a block of code, which is plain once the budget is spent."""
+    """Returns the highlighted HTML of a fenced code block, or plain escaped text once the CPU
+    budget is spent.
+    """
     lines, found = code.removesuffix("\n").split("\n"), []
     try:
         if language and (kind := budget.call(_named, language)):

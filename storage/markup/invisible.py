@@ -1,4 +1,5 @@
-"""The characters that a browser hides or obeys, and the places where ordinary text needs them.
+"""Finds invisible and bidirectional control characters in text, except where ordinary writing needs
+them.
 
 A language model or a compiler reads them, so every page must show them to a reviewer.
 """

@@ -24,13 +24,15 @@ _PAGE = re.compile(r"archive|blame|blob|branches|commits?|compare|raw|releases|t
 
 
 def is_foreign_picture(url: str) -> bool:
-    """Whether a picture is neither a file of the repository nor embedded in its URL."""
+    """Returns whether an image URL is external: neither a file of the repository nor
+    a `data:` URL."""
     return bool(_ELSEWHERE.match(url.strip())) and not _EMBEDDED.match(url.strip())
 
 
 def anchor_name(written: str) -> str:
-    """An id or a fragment without escapes and prefix, and without joiners: only some links
-    keep those of a heading."""
+    """Normalizes an HTML id or a URL fragment for comparison. It decodes percent escapes, and
+    removes the id prefix and zero-width joiners, because only some links keep those of a heading.
+    """
     return re.sub("[\u200c\u200d]", "", unquote(written)).removeprefix(ID_PREFIX)
 
 
@@ -47,8 +49,9 @@ class Links(Struct, frozen=True):
     site: str = "/"  # the URL of the list of all repositories
 
     def link(self, url: str, anchors: Container[str]) -> str | None:
-        """The target of a link in a document with these anchors. None for `data:`; the sanitiser
-        checks the other schemes."""
+        """Returns the resolved URL of a link; `anchors` are the anchors that its document has. None
+        for `data:`; the sanitiser checks the other schemes.
+        """
         url = url.strip()
         if scheme := _ELSEWHERE.match(url):
             return None if scheme[0].lower() == "data:" else url
@@ -72,14 +75,14 @@ class Links(Struct, frozen=True):
         return page + (query and f"?{query}") + mark + fragment
 
     def picture(self, url: str) -> str | None:
-        """The source of a picture; None for a foreign one."""
+        """Returns the resolved URL of an image, or None for an external one."""
         url = url.strip()
         if _ELSEWHERE.match(url):
             return None if is_foreign_picture(url) else url
         return self._file(re.split("[?#]", url)[0], is_raw=True)
 
     def pictures(self, srcset: str) -> str | None:
-        """A `srcset` without its foreign pictures; None if it has no others."""
+        """Resolves a `srcset` and drops its external images; returns None if no image remains."""
         found = ((self.picture(url.rstrip(",")), size) for url, size in _CANDIDATE.findall(srcset))
         return ", ".join(f"{url} {size}".rstrip() for url, size in found if url) or None
 

@@ -45,7 +45,9 @@ _TEXT = re.compile(r"(?:^|(?<=>))[^<]+")  # `rewritten` escapes each `<` and `>`
 
 
 def render_markdown(text: str, links: Links, cpu_s: float) -> str | None:
-    """Sanitised HTML. None if a step takes longer than `cpu_s`, or if it is too much for a page."""
+    """Renders Markdown as sanitised HTML. Returns None if a step takes longer than `cpu_s`, or if
+    the result is too large for a page.
+    """
     try:
         with CpuBudget(cpu_s) as budget:
             front, body = budget.call(_split_front_matter, text)

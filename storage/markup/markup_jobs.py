@@ -1,4 +1,5 @@
-"""Highlighting and Markdown as jobs. Some texts take a parser for ever, so only a worker runs them.
+"""The worker jobs for syntax highlighting and Markdown. Some texts keep a parser busy almost
+indefinitely, so only a worker runs them.
 
 The libraries are imported by the first job, so that no process starts more slowly for them.
 """

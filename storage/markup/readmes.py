@@ -23,7 +23,7 @@ def readme_names(history: History, tree: bytes) -> list[bytes]:
 
 
 class FindReadmes(Excerpt[list[bytes]]):
-    """The job that does `readme_names` for a wide tree."""
+    """The job that finds the README names in a tree that is too large to parse outside a worker."""
 
     def of(self, kind: int, content: bytes) -> list[bytes]:
         entries = named_entry_pattern(len(self.oid)).finditer(content)

@@ -34,8 +34,10 @@ _DEPTH_MAX = 500
 
 
 def rewritten(parsed: str) -> tuple[str, set[str]]:
-    """The new HTML, and the names of its anchors. Raises ValueError for HTML that is nested too
-    deeply, or has a character reference with thousands of digits."""
+    """Adds anchors, alerts and task lists to the parser's HTML; returns the new HTML and the names
+    of its anchors. Raises ValueError for HTML that is nested too deeply, or has a character
+    reference with thousands of digits.
+    """
     parsed = _TASK.sub(_task, _ALERT.sub(_alert, parsed))
     rewriter = _Rewriter()
     # To a browser both begin a comment, but some versions of Python fail on the first.

@@ -1,4 +1,5 @@
-"""Isolates right-to-left text, so that prose reads as written and code keeps its order.
+"""Wraps right-to-left text in `<bdi>`, so that prose reads as written and the browser does not
+reorder code.
 
 A browser reverses all that lies between two right-to-left words (Unicode's annex 9). A sentence
 needs that for its numbers and commas, but it would swap a command's arguments or a table's columns.
@@ -50,14 +51,18 @@ _compiled = functools.cache(re.compile)
 
 
 def isolate_file(path: str, escaped: str) -> str:
-    """Isolates text without colours: as prose if the file's name says so, and else as code."""
+    """Wraps right-to-left text of an unhighlighted file in `<bdi>`: whole sentences if the file's
+    name suggests prose, and otherwise runs of words.
+    """
     if _has_letters(escaped) and _compiled(_PROSE_FILE).fullmatch(path.rpartition("/")[2]):
         return isolate_sentences(escaped)
     return isolate_phrases(escaped)
 
 
 def isolate_code(html: str, prose: tuple[str, ...] = ("t-comment", "t-string")) -> str:
-    """Isolates highlighted code, in which only the spans of the classes `prose` have sentences."""
+    """Wraps right-to-left text of highlighted code in `<bdi>`: whole sentences in spans of the
+    classes `prose`, and runs of words elsewhere.
+    """
     if not _has_letters(html):
         return html
 
@@ -74,12 +79,14 @@ def isolate_code(html: str, prose: tuple[str, ...] = ("t-comment", "t-string")) 
 
 
 def isolate_phrases(escaped: str) -> str:
-    """Isolates each run of right-to-left words. Anything but one space ends it, even a number."""
+    """Wraps each run of right-to-left words in `<bdi>`. Anything but one space ends it, even a
+    number.
+    """
     return escaped if escaped.isascii() else _compiled(_PHRASE).sub(r"<bdi>\g<0></bdi>", escaped)
 
 
 def isolate_sentences(escaped: str) -> str:
-    """Isolates each right-to-left sentence of prose. Inline code keeps its order.
+    """Wraps each right-to-left sentence of prose in `<bdi>`. Inline code keeps its order.
 
     A sentence ends at an operator, an unpaired quote or bracket, or a tag.
     """

@@ -1,5 +1,4 @@
 """Commits, tags and merges that the server makes itself.
 
-The new objects form one pack, which passes the same checks as a push. Must not know refs, Raft or
-the API.
+The new objects form one pack, which passes the same checks as a push.
 """

@@ -1,4 +1,5 @@
-"""Refuses an edit that rename detection carries from an unprotected path into a protected one.
+"""Refuses a merge in which rename detection would apply the edit of an unprotected file to a
+protected file.
 
 Whoever writes an unprotected file can make it look like a protected file's old name. The caller of
 the merge has not chosen to change that file, so this holds for a rule's editors too.
@@ -33,7 +34,9 @@ class CarriedEdit(NamedTuple):
 
 
 def prohibited(rules: Sequence[FileRule], edits: Sequence[CarriedEdit]) -> dict[CarriedEdit, str]:
-    """Returns the edits that enter a rule's protected files from outside, with the rule's name."""
+    """Returns the edits whose old path is outside a rule's protected files and whose new path is
+    inside, each with the rule's name.
+    """
     found: dict[CarriedEdit, str] = {}
     for rule in rules:
         protects = FilePatterns(rule.patterns).protects
@@ -44,7 +47,9 @@ def prohibited(rules: Sequence[FileRule], edits: Sequence[CarriedEdit]) -> dict[
 
 
 def refusal(edits: Mapping[CarriedEdit, str]) -> PermissionDenied:
-    """Returns the error for `prohibited` edits. It explains one, and lists all their paths."""
+    """Returns the error for edits that rename detection applied to protected files. It explains
+    one, and lists all their paths.
+    """
     edit, rule = min(edits.items())
     paths = named(list({one.new for one in edits}))
     return PermissionDenied(

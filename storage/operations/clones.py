@@ -1,5 +1,5 @@
-"""Checks a new tree's effect on clones: refuses it if checkouts would fail, and warns if they would
-be dirty.
+"""Checks the files of a new tree: refuses them if a checkout would fail, and warns if they would
+look modified in a fresh clone.
 
 Looks only at what an operation changes, so a tree that is broken already can be repaired. The
 limits are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS

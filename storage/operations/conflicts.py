@@ -1,4 +1,4 @@
-"""The conflicts of a merge: what a caller learns about them, and how a caller settles them."""
+"""The types that describe a merge's conflicts to a caller, and the caller's resolutions of them."""
 
 from __future__ import annotations
 
@@ -96,14 +96,15 @@ class Resolved(Struct):
 
 
 def first_warnings(warnings: Sequence[str]) -> list[str]:
-    """Returns as many warnings as an answer holds, and one that counts the rest."""
+    """Truncates a list of warnings to the maximum for a response, and appends "and N more"."""
     more = len(warnings) - _WARNINGS_MAX
     return [*warnings[:_WARNINGS_MAX], *[f"and {more} more"] * (more > 0)]
 
 
 def check_no_markers(resolution: Resolution, sides: Sequence[bytes], marker_size: int) -> None:
-    """Raises InvalidArgument for markers in the content, beyond those that the `sides` have:
-    a line of seven `=` also underlines headings."""
+    """Raises InvalidArgument if a resolution still contains conflict markers. Marker lines that the
+    `sides` already have are allowed, because a line of seven `=` also underlines headings.
+    """
     left = _markers(resolution.content, marker_size)
     for side in sides:
         left -= _markers(side, marker_size)
@@ -124,6 +125,6 @@ def _markers(content: bytes, size: int) -> Counter[bytes]:
 
 
 def named(paths: Sequence[bytes]) -> str:
-    """Returns the first paths for a message, and counts the rest."""
+    """Formats the first few paths for a message, followed by "and N more"."""
     more = len(paths) - _NAMED_MAX
     return ", ".join(map(shown, sorted(paths)[:_NAMED_MAX])) + f" and {more} more" * (more > 0)

@@ -40,7 +40,9 @@ _MISTAKES: Final = {
 
 
 class Place(NamedTuple):
-    """What the patterns make of a path."""
+    """The state of pattern matching at a path: whether it is protected, and which patterns can
+    still match below it.
+    """
 
     is_protected: bool
     pending: frozenset[tuple[int, int]] = frozenset()  # (pattern, its next name), below the path
@@ -87,14 +89,18 @@ class _Spelling(NamedTuple):
 
 
 class FilePatterns:
-    """A list of patterns that `checked_file_patterns` has accepted. `top` is the top folder."""
+    """Matches paths against a rule's protected-file patterns, which `checked_file_patterns` has
+    validated. `top` is the matching state at the root folder.
+    """
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._patterns = [_compiled(pattern) for pattern in patterns]
         self.top = self._place((number, 0) for number in range(len(self._patterns)))
 
     def step(self, folder: Place, name: bytes, kind: Kind) -> Place:
-        """Returns the place of a tree's entry. Windows takes a backslash for a separator."""
+        """Advances the matching state from a folder to its entry `name`. Windows takes a backslash
+        for a separator.
+        """
         if folder.is_protected:
             return folder
 
@@ -156,7 +162,9 @@ class FilePatterns:
 
 
 def has_short_name(path: bytes) -> bool:
-    """Returns whether a name in a path looks like an alias on Windows, which any pattern covers."""
+    """Returns whether a path component looks like a Windows 8.3 short name, which could stand for
+    any name and so matches every pattern.
+    """
     return any(_Spelling.of(name).is_short for name in _SEPARATORS.split(path))
 
 

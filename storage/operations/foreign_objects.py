@@ -1,7 +1,7 @@
-"""Packs what a new tip needs of another repository, the source.
+"""Packs the objects that a new tip needs from another repository, the source.
 
 The pack gets each object that the tip reaches and the target lacks, and no other object, not even
-as the base of a delta. Must not know whether the caller may read the tip.
+as the base of a delta.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ def write_needed(
     file: BinaryIO, objects: NewObjects, tip: bytes, usable: PackSet, disk: DiskReserve,
     limits: StorageLimits,
 ) -> int:  # fmt: skip
-    """Writes one pack of the new objects and the source's. Returns how many objects it has.
+    """Writes one pack with the new objects and those that `tip` needs from the source repository.
+    Returns how many objects it has.
 
     `objects` reads both repositories. `usable` are the objects that the target may use.
     Raises LimitExceeded, StorageFull.

@@ -1,4 +1,5 @@
-"""The worker jobs that put pushes on top of a branch, each on the result of the push before it.
+"""The worker jobs that land pushes: they rebase or merge each push onto a branch, on top of the
+result of the previous one.
 
 A push is read with its own pack and the results before it, and gets a pack of only the objects that
 its result needs. So nothing of a refused push reaches another push, or the repository.
@@ -188,6 +189,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
         return results
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.upload, index_in_progress(self.upload), self.folder]
 
 

@@ -378,7 +378,8 @@ def combine(
     folder: Path,
     file_rules: Sequence[FileRule] = (),
 ) -> _Made | Conflicts:
-    """Adds the new commits to `objects`; returns the new tip and the answer.
+    """Runs a merge, cherry-pick or rebase, and adds the new commits to `objects`; returns the new
+    tip and the response, or the conflicts.
 
     Raises PermissionDenied if a rename carries an edit into the files of one of `file_rules`.
     """
@@ -389,7 +390,8 @@ def combine(
 def check_merge(
     objects: NewObjects, spec: Merge | Pick, folder: Path, texts: Texts | None = None
 ) -> CleanMerge | Conflicts:
-    """Does the merge that `combine` does, so that the two cannot disagree."""
+    """Runs a merge for a dry run, with the same code as `combine`, so that the
+    two cannot disagree."""
     with _merger(objects, folder, texts) as merger:
         made = _combine(merger, spec)
         bases = merger.bases(spec.ours, spec.theirs) if isinstance(spec, Merge) else []

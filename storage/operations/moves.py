@@ -62,9 +62,10 @@ def find_moves(
     others: Mapping[bytes, Change],
     budget: RenameBudget,
 ) -> dict[bytes, Move]:
-    """Returns the moves, by old path, of the files that `changes` remove on the way to `tree` and
-    that are among `others`, the changes of the other side. What is not in the answer was not
-    moved."""
+    """Detects renames on one side of a merge, and returns them by old path. It considers the files
+    that `changes`, which lead to `tree`, delete and that the other side's changes `others` touch. A
+    file that is not in the result was not renamed.
+    """
     empty = history.objects.object_format.object_id(b"blob", b"")
     sources = [c.old for c in changes if c.new is None and c.old and c.old.oid != empty]
     targets = [c.new for c in changes if c.old is None and c.new and c.new.oid != empty]
@@ -76,7 +77,9 @@ def find_moves(
 
 
 def moved_folders(changes: Sequence[Change]) -> set[bytes]:
-    """Returns the folders that lost a file whose name or content a new file has."""
+    """Returns the folders that may have been renamed: those that lost a file whose name or content
+    reappears in an added file.
+    """
     added = [c.new for c in changes if c.old is None and c.new]
     names, oids = {_name(new.path) for new in added}, {new.oid for new in added}
     removed = (c.old for c in changes if c.new is None and c.old)
@@ -87,7 +90,9 @@ def moved_folders(changes: Sequence[Change]) -> set[bytes]:
 def left_behind(
     history: History, tree: bytes, folders: Collection[bytes], others: Sequence[Change]
 ) -> dict[bytes, list[bytes]]:
-    """Returns, by folder, the files that `others` add to `moved_folders` that `tree` lacks."""
+    """Returns, by folder, the files that the other side's changes add to those of the renamed
+    `folders` that no longer exist in `tree`.
+    """
     found: dict[bytes, list[bytes]] = defaultdict(list)
     for path in (change.path for change in others if folders and change.old is None):
         folder = next((one for one in folders_above(path) if one in folders), None)
@@ -99,8 +104,9 @@ def left_behind(
 def revived_folder(
     objects: NewObjects, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
 ) -> bytes | None:
-    """Returns a folder that one side moved away, but that the tree `merged` has for the other
-    side's new files. git reports that as a conflict."""
+    """Returns a folder that one side renamed, but that still exists in the tree `merged` because
+    the other side added files to it. git reports that as a conflict.
+    """
     history = objects.history
 
     def has(tree: bytes, folder: bytes) -> bool:

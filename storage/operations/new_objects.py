@@ -96,11 +96,11 @@ class NewObjects:
         return oid
 
     def is_new(self, oid: bytes) -> bool:
-        """Whether the object was made here, and is not stored."""
+        """Returns whether the object was made here, and is not stored."""
         return oid in self._new
 
     def get(self, oid: bytes) -> tuple[int, bytes]:
-        """Type and content. Raises NotFound."""
+        """Returns an object's type number and content. Raises NotFound."""
         if oid in self._new:
             return self._new[oid]
         if oid not in self._packs:
@@ -108,15 +108,15 @@ class NewObjects:
         return self._packs.get_checked(oid)
 
     def size(self, oid: bytes) -> int:
-        """The bytes of an object's content. Raises NotFound."""
+        """Returns the bytes of an object's content. Raises NotFound."""
         return len(self._new[oid][1]) if oid in self._new else self._packs.object_size(oid)
 
     def tree_of(self, commit: bytes) -> bytes:
-        """The raw id of a commit's tree."""
+        """Returns the raw id of a commit's tree."""
         return self._commit(commit).tree
 
     def parents_of(self, commit: bytes) -> list[bytes]:
-        """The raw ids of a commit's parents."""
+        """Returns the raw ids of a commit's parents."""
         return list(self._commit(commit).parents)
 
     def _commit(self, oid: bytes) -> Commit:
@@ -150,7 +150,7 @@ class NewObjects:
         return tree
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
-        """Name to (mode, raw id)."""
+        """Returns a tree's entries as a map from name to (mode, raw id)."""
         type_num, content = self.get(tree)
         if type_num != TREE:
             raise NotFound(f"object {tree.hex()} is no tree")
@@ -206,7 +206,7 @@ class NewObjects:
         return self.add(TAG, head + message)
 
     def write_pack(self, file: IO[bytes]) -> int:
-        """Writes the new objects, whole. Returns how many."""
+        """Writes the new objects as a pack without deltas. Returns how many."""
         hasher = self._packs.object_format.new_hash()
         header = b"PACK" + (2).to_bytes(4, "big") + len(self._new).to_bytes(4, "big")
         file.write(header)

@@ -79,7 +79,7 @@ class CommitFiles(Struct, tag=True):
     own_urls: Sequence[str] = ()  # of the cluster, which `.lfsconfig` may name
 
     def read(self, action: int, offset: int, count: int) -> bytes:
-        """A part of an action's content. Blocks."""
+        """Returns a part of an action's content. Blocks."""
         start, end = self.actions[action].content or (0, 0)
         start, end = start + offset, min(end, start + offset + count)
         if self.content_file is None:
@@ -226,6 +226,7 @@ class Operate(Job[Made | Conflicts]):
         return Without(stored, Reached(own, stored, self.fork))
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.upload, index_in_progress(self.upload), self.folder]
 
 
@@ -264,6 +265,7 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
         return found
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.folder]
 
 
@@ -274,7 +276,8 @@ def make_small(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> Made:
-    """Makes a commit or tag in memory, as `Operate` would. Call it inside `read_budget.at_once`.
+    """Creates a small commit or tag in this process's memory, with the same result as the worker
+    job `Operate`. Call it inside `read_budget.at_once`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """

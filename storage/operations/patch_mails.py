@@ -65,7 +65,7 @@ class Mail:
 
 
 def split_mails(text: bytes) -> Iterator[bytes]:
-    """Each mail, without the line `From ID DATE` that parts it from the mail before."""
+    """Splits an mbox into mails, without the `From ID DATE` lines that separate them."""
     text, start = text.lstrip(_SPACE), 0
     for separator in (_MERCURIAL if _MERCURIAL.match(text) else _SEPARATOR).finditer(text):
         if separator.start():
@@ -75,12 +75,14 @@ def split_mails(text: bytes) -> Iterator[bytes]:
 
 
 def is_mail(text: bytes) -> bool:
-    """Whether a patch begins as a mail does."""
+    """Returns whether a patch begins as a mail does."""
     return bool(_MAIL_START.match(next(split_mails(text)), 0, _HEADER_BYTES_MAX))
 
 
 def mailed_files(text: bytes) -> Iterator[FilePatch]:
-    """The changes of a mail whose author and message are not needed. Raises InvalidArgument."""
+    """Returns the file patches of a mail, without parsing its author and message. Raises
+    InvalidArgument.
+    """
     body = _body(*_parsed(text))
     found = _PATCH_START.search(body)
     return _own_files(body[found.start() :] if found else b"")

@@ -1,4 +1,4 @@
-"""Reads the text of a diff: which files change, and how. Must not know the repository.
+"""Reads the text of a diff: which files change, and how.
 
 The formats are those of git-diff(1) and of `diff -u`. Git skips the lines that it does not
 understand; this reader refuses those that may be a change. libgit2 and dulwich were no choice:
@@ -96,7 +96,9 @@ class FilePatch:
 
 
 def as_git_wrote(text: bytes) -> tuple[bytes, bool]:
-    """Undoes what Windows does to a saved patch. Also tells whether bytes of files may be lost."""
+    """Converts a patch that was saved on Windows (UTF-16, byte order mark, CRLF) back to git's
+    form. Also returns whether that may have lost bytes of the files.
+    """
     is_utf16 = text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = text.decode("utf-16").encode() if is_utf16 else text.removeprefix(codecs.BOM_UTF8)

@@ -1,4 +1,4 @@
-"""Finds the branches and tags that break fetches on macOS or Windows, and words the warning. Pure.
+"""Warns of branch and tag names that break fetches on macOS or Windows. It does no I/O.
 
 A clone stores refs as files, so the rules for paths apply (`portability.py`). It has one folder for
 branches and one for tags, and fetches no other refs.

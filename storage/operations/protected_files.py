@@ -48,7 +48,7 @@ class FileChange(Struct):
 
 
 class FindProtectedChanges(Job[list[FileChange | None]]):
-    """The job that finds, for each move, a change to a protected file.
+    """The job that finds, for each ref update, a change to a protected file.
 
     The history of the `accepted` tips counts as checked. Raises Rejected for too large a change.
     """

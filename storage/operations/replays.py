@@ -1,4 +1,5 @@
-"""Finds which commits of a rebase or a landing the target has already, or once had.
+"""Replays commits for a rebase or a landing, and detects those whose change the target branch
+already has, or had and reverted.
 
 git skips a commit if the target ever had its patch, and so drops a change that is made again on
 purpose. Here only the target's present tree decides what is skipped. Its history shows where a new
@@ -159,7 +160,8 @@ class Replay:
         return found
 
     def may_skip(self, commit: bytes, tree: bytes) -> bool:
-        """Returns whether one of the `copies` can be left out of `tree` without losing its change.
+        """Returns whether a commit that the target has a copy of (see `copies`) can be skipped
+        without losing its change.
 
         It can if `tree` has the change, or if the target itself has changed those lines again. A
         change that still applies was undone, and only the author knows whether it is wanted.
@@ -181,7 +183,9 @@ class Replay:
 
     @functools.cached_property
     def copies(self) -> dict[bytes, bytes]:
-        """The target's copy of each commit that has one: the same author, time and change."""
+        """Maps each replayed commit to its equivalent on the target branch, if there is one with
+        the same author, time and change.
+        """
         found: dict[bytes, bytes] = {}
         tree_of, own = self._objects.tree_of, defaultdict(list)
         for commit in filter(self._paths, self._commits):

@@ -1,5 +1,6 @@
-"""Remembers what the target of a rebase or a landing moved, so that the merge of each commit reads
-only the paths that the commit changes. git remembers renames during a rebase too."""
+"""Caches the renames on the target side of a rebase or a landing, so that the merge of each commit
+reads only the paths that the commit changes. git caches renames during a rebase too.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,9 @@ from quorepo.storage.operations.moves import (
 
 
 class ExactPaths(PathFilter):
-    """Matches the files at the given paths, and files that stand in place of their folders."""
+    """A path filter that matches exactly the given paths, and files that have the path of one of
+    their parent folders.
+    """
 
     def __init__(self, paths: Collection[bytes]) -> None:
         self._folders = {folder for path in paths for folder in folders_above(path)}
@@ -31,11 +34,12 @@ class ExactPaths(PathFilter):
         return path in self._files
 
     def enters(self, folder: bytes) -> bool:
+        """Returns whether a tree walk must descend into the folder."""
         return folder in self._folders
 
 
 class TargetMoves:
-    """The moves from tree `start` to tree `onto` that concern the replayed `changes`."""
+    """The renames between the trees `start` and `onto` that affect the replayed `changes`."""
 
     def __init__(
         self, history: History, start: bytes, onto: bytes, changes: Iterable[Change]
@@ -60,7 +64,9 @@ class TargetMoves:
         return entry[1] if entry else None
 
     def follow(self, before: bytes, after: bytes, paths: Collection[bytes]) -> dict[bytes, bytes]:
-        """Returns where the target has the files that one of its commits moved from `paths`."""
+        """Returns the final paths, on the target branch, of those of `paths` that were renamed
+        between the trees `before` and `after`.
+        """
         found = self._find(before, after, paths)
         # An empty file, or one of several equal files, goes with its neighbours.
         folders = {dirname(old): dirname(new) for old, new in found.items()}
@@ -74,8 +80,9 @@ class TargetMoves:
     def narrowed(
         self, ancestor: bytes, ours: bytes, theirs: bytes, changes: Sequence[Change]
     ) -> tuple[list[Change], dict[bytes, Move]] | None:
-        """Returns our changes and moves that matter to their `changes`; None if the merge must
-        compare the whole trees."""
+        """Returns only those of our changes and renames that affect the paths in their `changes`;
+        None if the merge must compare the whole trees.
+        """
         at, touched = self.at, {change.path: change for change in changes}
         if not all(at(theirs, folder) for folder in moved_folders(changes)):
             return None  # we may have added files there
@@ -94,7 +101,9 @@ class TargetMoves:
         return mine, moves
 
     def left_behind(self, ancestor: bytes, changes: Sequence[Change]) -> dict[bytes, list[bytes]]:
-        """Returns, by folder, the files that `changes` add to folders that the target moved."""
+        """Returns, by folder, the files that `changes` add to folders that the target branch has
+        renamed.
+        """
         above = {one for c in changes if c.old is None for one in folders_above(c.path)}
         gone = {one for one in above if self.at(self._start, one) and not self.at(self._onto, one)}
         moved = {one for one in gone if self.at(ancestor, one) and one in self._folders}

@@ -75,7 +75,7 @@ class ThreeWay:
         known: TargetMoves | None = None,
         moved: Mapping[bytes, bytes] | None = None,
     ) -> bytes | list[Conflict]:
-        """The id of the merged tree, or what conflicts, in the order of the paths.
+        """Returns the id of the merged tree, or what conflicts, in the order of the paths.
 
         The attributes of `ours` hold, because git reads them from the work tree. `moved` has the
         new paths of files that the caller has moved in `theirs`. Call `check_carried` before the
@@ -111,7 +111,9 @@ class ThreeWay:
         return tree
 
     def check_carried(self) -> None:
-        """Raises PermissionDenied if the last `merge` carried an edit into a protected file."""
+        """Raises PermissionDenied if rename detection in the last `merge` applied the edit of an
+        unprotected file to a protected one.
+        """
         if self._carried:
             raise refusal(self._carried)
 

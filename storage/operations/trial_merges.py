@@ -69,4 +69,5 @@ class TryMerge(Query[Trial]):
         return trial
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.folder]

@@ -1,4 +1,4 @@
-"""The entries of a pack in the order of its file, and the derived file that stores them.
+"""A pack's reverse index, which lists its entries by offset, and the derived file that stores it.
 
 An index is sorted by id. To sort ten million entries by offset would take each process ten seconds
 and a gigabyte, so whoever writes a large pack also writes this table, like git's reverse index.
@@ -34,14 +34,15 @@ class EntryTable(NamedTuple):
 
 
 def sorted_entries(offsets_by_id: Sequence[int], end: int) -> EntryTable:
-    """The table for the offsets of an index, whose last entry ends at `end`."""
+    """Builds the reverse index from the offsets in a pack's `.idx`; the last entry
+    ends at `end`."""
     positions = array("I", sorted(range(len(offsets_by_id)), key=offsets_by_id.__getitem__))
     offsets = array("Q", map(offsets_by_id.__getitem__, positions))
     return EntryTable(offsets, offsets[1:] + array("Q", [end] if offsets else []), positions)
 
 
 def encode_entries(digest: bytes, table: EntryTable, types: bytes) -> bytes:
-    """The derived file of a pack."""
+    """Encodes a pack's reverse index and entry types as the content of their derived file."""
     offsets = array("Q", table.offsets)
     offsets.append(table.ends[-1])
     body = b"".join((offsets, array("I", table.positions), types))
@@ -49,7 +50,9 @@ def encode_entries(digest: bytes, table: EntryTable, types: bytes) -> bytes:
 
 
 def decode_entries(contents: Contents, digest: bytes, count: int) -> EntryTable | None:
-    """The table in a file, which is read in place; None if it is damaged or not of this pack."""
+    """Reads a reverse index from its file without copying; returns None if it is damaged or belongs
+    to another pack.
+    """
     body = memoryview(contents)[_HEADER.size :]
     positions = 8 * (count + 1)
     types = positions + 4 * count

@@ -2,7 +2,7 @@
 
 Owns where an id and its offset stand in the file. Not dulwich's `PackIndex2`: that holds two
 descriptors per file for as long as it lives (1,000 packs exhaust them), is not made for several
-threads, and needs three times as long per lookup. Must not know what is in the pack.
+threads, and needs three times as long per lookup.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class PackIndex:
             raise DamagedPack(f"pack index {path.name!r} is shorter than its {self.count} objects")
 
     def is_sound(self, object_format: ObjectFormat) -> bool:
-        """Whether the file ends with the hash of its other bytes."""
+        """Returns whether the index file's trailing checksum is correct."""
         hasher = object_format.new_hash()
         hasher.update(memoryview(self._contents)[: -self._name_bytes])
         return hasher.digest() == self._contents[-self._name_bytes :]
@@ -107,7 +107,7 @@ class PackIndex:
         return None
 
     def offsets(self) -> list[int]:
-        """All offsets, in the order of the ids."""
+        """Returns all offsets, in the order of the ids."""
         table = array("I", self._contents[self._offsets : self._large])
         if table.itemsize != 4:
             raise AssertionError("offsets of an index have 4 bytes")

@@ -2,7 +2,7 @@
 
 The entries are copied in runs and never parsed: a delta names its base by id or by distance, and
 both survive a move of the whole run (gitformat-pack(5)). As in a completed thin pack, all entries
-that clients sent come first, and the appended bases follow. Must not know where a pack comes from.
+that clients sent come first, and the appended bases follow.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""A cache of recently read, inflated objects, shared by all packs that a process has open.
-
-Must not know what an object means, nor how it is found.
-"""
+"""A cache of recently read, inflated objects, shared by all packs that a process has open."""
 
 from __future__ import annotations
 

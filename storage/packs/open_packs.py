@@ -1,4 +1,4 @@
-"""Opens packs ahead, so that the event loop can read them without waiting.
+"""Opens packs in advance, so that the event loop can read them without blocking.
 
 The first read of a pack may wait for the disk and build offset tables. The event loop may open only
 the few newest small packs; any other closed pack makes it give up (`read_budget.give_up`).
@@ -31,7 +31,9 @@ def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
 
 
 def may_open(objects: PackSet) -> bool:
-    """Whether `open_packs` takes little memory. Opens indexes: call it in a thread."""
+    """Returns whether the packs have so few objects that `open_packs` needs little memory. It opens
+    their indexes, so call it in a thread.
+    """
     return sum(pack.object_count for pack in objects.packs) <= _OBJECTS_OPEN_MAX
 
 

@@ -1,7 +1,7 @@
 """A list of packs that only grows, and one table of the objects in its small packs.
 
 The revisions of a repository mostly differ by packs at the end, so their sets share one list. Each
-set sees only the packs before its own length. Must not know what an object is.
+set sees only the packs before its own length.
 """
 
 from __future__ import annotations
@@ -47,7 +47,9 @@ class PackList(Counted):
             self.digests += tuple(pack.digest for pack in packs)
 
     def unindexed(self, count: int) -> list[PackFile]:
-        """Returns the packs among the first `count` that `small` may not index, in order."""
+        """Returns, in order, those of the first `count` packs that the lookup table `small` may not
+        cover.
+        """
         with self._lock:
             return [pack for pack, place in self._unindexed.items() if place < count]
 
@@ -67,12 +69,16 @@ class PackList(Counted):
         return True
 
     def counted_parts(self) -> list[Counted]:
-        """Returns everything whose memory this list keeps."""
+        """Returns the objects whose memory counts towards this list: itself, its packs and their
+        shared files.
+        """
         packs = self.packs
         return [self, *packs, *(pack.shared for pack in packs)]
 
 
 def common_length(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> int:
-    """The length of the shorter list of digests if the longer list begins with it; otherwise 0."""
+    """Returns the length of the shorter list of digests if the longer list begins with it;
+    otherwise 0.
+    """
     count = min(len(one), len(other))
     return count if one[:count] == other[:count] else 0

@@ -17,7 +17,7 @@ _noted_bytes = 0  # in this process; it never falls
 
 
 class Counted:
-    """The base of objects that keep memory for as long as packs are open."""
+    """The base class of objects whose memory counts against the limit for open packs."""
 
     __slots__ = ("kept_bytes",)
 
@@ -25,21 +25,25 @@ class Counted:
         self.kept_bytes = 0
 
     def note_kept(self, size: int) -> None:
-        """Counts `size` more bytes, which live as long as this object."""
+        """Adds `size` bytes to the memory that is accounted to this object for its lifetime."""
         global _noted_bytes
         self.kept_bytes += size
         _noted_bytes += size
 
 
 class Tally:
-    """Adds up what a cache's entries keep. A part that several of them share counts once."""
+    """Sums the memory of a cache's entries, up to a limit. An object that several entries share
+    counts once.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_left = bytes_max
         self._counted: set[Counted] = set()
 
     def add(self, parts: Iterable[Counted], *, always: bool = False) -> bool:
-        """Adds an entry's parts if they fit within the limit, and returns whether it did."""
+        """Counts the memory of a cache entry's objects if it fits within the limit, and returns
+        whether it did.
+        """
         new = set(parts) - self._counted
         size = sum(part.kept_bytes for part in new)
         if size > self._bytes_left and not always:
@@ -58,7 +62,8 @@ class MemoryLimit:
         self._checked_at = _noted_bytes
 
     def due_tally(self) -> Tally | None:
-        """Returns a new tally if packs have grown enough since the last one; otherwise None.
+        """Returns a new `Tally` if the memory of open packs has grown enough that the cache should
+        be measured again; otherwise None.
 
         The cache then adds its entries, the newest first, and drops those that do not fit.
         """

@@ -1,9 +1,9 @@
-"""The roots of a pack, and the derived file that stores them.
+"""A pack's roots, the objects that no other object in it refers to, and the derived file that
+stores them.
 
 A pack is *closed* when it holds every object that its objects refer to. Its *roots* are the objects
 that nothing in it refers to; they reach all of a closed pack. Finding them means reading the whole
-pack, which `storage/verify/ingest.py` and `storage/git/tables/roots.py` do. Must not know
-permissions.
+pack, which `storage/verify/ingest.py` and `storage/git/tables/roots.py` do.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ class PackRoots:
 
 
 def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
-    """The roots of a closed pack, from their ids and types."""
+    """Builds `PackRoots` from the ids and types of the roots of a pack that contains everything its
+    objects refer to.
+    """
     if len(roots) > _ROOTS_MAX or not {COMMIT, TAG}.issuperset(roots.values()):
         return PackRoots(False)
     return PackRoots(

@@ -1,4 +1,5 @@
-"""Limits what the edge and the fronts read from packs, because no memory limit protects them.
+"""Limits how much the serving processes (edge and fronts) read from packs, because unlike workers
+they have no memory limit.
 
 The size of a read is not known in advance. So it runs under a budget, and raises `TooMuchWork` when
 that is spent. Its caller then starts it again in a place that can afford more: the event loop
@@ -49,7 +50,9 @@ class Preempted(Exception):
 
 
 class ReadBudget:
-    """What the event loop may still read from packs for a call."""
+    """The objects, bytes and loop steps that one call may still use while it reads packs on the
+    event loop.
+    """
 
     __slots__ = ("bytes_left", "objects_left", "steps_left", "stop")
 
@@ -76,7 +79,9 @@ class ReadBudget:
 
 
 class ThreadBudget(ReadBudget):
-    """The budget of a read that may block, with the excerpts that workers have read for it."""
+    """The budget of a read that runs in a thread; it also holds the parts of large objects that
+    workers have extracted for the read.
+    """
 
     __slots__ = ("excerpt_bytes", "excerpts")
 
@@ -86,7 +91,7 @@ class ThreadBudget(ReadBudget):
         self.excerpt_bytes = 0
 
     def extend(self) -> None:
-        """Allows a long read."""
+        """Raises the budget to the larger allowance `LONG_READ`."""
         self.objects_left, self.bytes_left, self.steps_left = LONG_READ
 
     def abandon(self) -> None:
@@ -118,7 +123,7 @@ def at_once[Result](function: Callable[[], Result], budget: ReadBudget) -> Resul
 
 
 def is_limited() -> bool:
-    """Whether the caller runs under the event loop's budget, and so must not block."""
+    """Returns whether the caller runs under the event loop's budget, and so must not block."""
     return type(_budget.get()) is ReadBudget
 
 
@@ -129,7 +134,8 @@ def charge(size: int) -> None:
 
 
 def spend(steps: float = 1) -> None:
-    """Charges the budget, if any, for rounds of a loop. A step is about ten microseconds.
+    """Charges the current read budget, if any, for loop iterations. A step is about ten
+    microseconds.
 
     Raises TooMuchWork, also if the read's caller has left.
     """
@@ -140,17 +146,23 @@ def spend(steps: float = 1) -> None:
 
 
 def take_long() -> None:
-    """Raises TooMuchWork unless a long read is allowed. Call it before a step that needs one."""
+    """Raises TooMuchWork unless the current budget allows a long read. Call it before a step that
+    needs one.
+    """
     spend(SHORT_READ.steps + 1)
 
 
 def give_up() -> None:
-    """Raises TooMuchWork on the event loop. Call it before a step that always takes long."""
+    """Raises TooMuchWork if it is called under the event loop's budget, so that the caller retries
+    the read elsewhere. Call it before a step that always takes long.
+    """
     if is_limited():
         raise TooMuchWork
 
 
 def leave_to_worker() -> None:
-    """Raises TooMuchWork under any budget. Call it before a step that no budget could stop."""
+    """Raises TooMuchWork under any read budget, so that the read moves to a worker process. Call it
+    before a step that no budget could stop.
+    """
     if _budget.get() is not None:
         raise TooMuchWork

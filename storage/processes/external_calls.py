@@ -1,7 +1,7 @@
 """Runs the calls that may never return: to DNS, and to files outside the data directory.
 
 They run in daemon threads, so they hold up no event loop, no other pool and no exit. `stalled`
-names what this process has waited for too long. Must not know what is read.
+names what this process has waited for too long.
 """
 
 from __future__ import annotations
@@ -84,7 +84,9 @@ _threads = DaemonThreads(_THREADS_MAX, "external")
 
 @contextlib.contextmanager
 def waiting_for(subject: str | Path) -> Iterator[None]:
-    """Records what this thread waits for in a block without `await`. The innermost block counts."""
+    """Records what this thread is blocked on during a `with` block, so that `stalled` can report
+    it. The block must have no `await`, and the innermost block counts.
+    """
     thread = threading.get_ident()
     outer = _waits.get(thread)
     began = time.monotonic()

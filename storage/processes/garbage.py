@@ -18,7 +18,9 @@ _CPU_SHARE_MAX = 0.001  # so a process with many objects stops for a collection 
 
 
 def collect_seldom() -> None:
-    """Makes collections rare, and skips those of the exit. Called before the large imports."""
+    """Raises the garbage collector's thresholds, and skips its collections at exit. Call it before
+    the large imports.
+    """
     gc.set_threshold(_NEW_OBJECTS_MAX, _YOUNGER_COLLECTIONS, _YOUNGER_COLLECTIONS)
     atexit.register(gc.freeze)
 
@@ -39,7 +41,7 @@ def release_memory() -> None:
 
 
 def collect_regularly() -> None:
-    """Calls `release_memory` again and again. Never returns.
+    """Calls `release_memory` periodically. Never returns.
 
     Python starts a collection by the number of new objects, whatever their size. But one traceback
     can hold the buffers of a download, or the mapping of a deleted pack.

@@ -1,4 +1,4 @@
-"""Tells a hung child process from a busy one, kills it, and counts the kills.
+"""Detects child processes that hang rather than being busy, kills them, and counts the kills.
 
 The supervisor uses this for its children, and a pool for its workers. The evidence is the kernel's,
 because a busy process cannot speak for itself. rpc/node/DESIGN.md explains the rules.

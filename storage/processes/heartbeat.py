@@ -1,4 +1,5 @@
-"""A child's side of hang detection: its heartbeat, its essential threads and its stacks.
+"""The child's side of hang detection: sends heartbeats, the ids of threads to watch, and stack
+dumps to the supervisor.
 
 All go to the supervisor as lines on one pipe; without a supervisor, nothing is sent. The parent's
 side is storage/processes/hangs.py. Must not import anything heavy.
@@ -30,7 +31,9 @@ _pipes: list[int] = []  # one, if this process has a supervisor
 
 
 def connect_heartbeat() -> None:
-    """Takes over the supervisor's pipe. Nothing is watched before the first beat."""
+    """Connects to the heartbeat pipe that this process inherited from the supervisor. Nothing is
+    watched before the first beat.
+    """
     if pipe := os.environ.pop(HEARTBEAT_VARIABLE, ""):
         os.set_inheritable(int(pipe), False)
         _pipes.append(int(pipe))
@@ -45,7 +48,9 @@ def disconnect_heartbeat() -> None:
 
 
 def offer_stacks(descriptor: int) -> None:
-    """Makes STACKS_SIGNAL write all threads' stacks. That needs no GIL, and shows no values."""
+    """Installs a handler that dumps all threads' stacks to `descriptor` on STACKS_SIGNAL. It needs
+    no GIL, and shows no values.
+    """
     faulthandler.register(STACKS_SIGNAL, descriptor)
 
 

@@ -5,7 +5,7 @@ it; as JSON it is one object. Either way every character that does not print is 
 choose some of them, and operators read them on a terminal. Secrets must never be passed in.
 
 Owns the form of a line, its level, and which request a task works for: a line that such a task
-writes names it. Must not know what is logged.
+writes names it.
 """
 
 from __future__ import annotations
@@ -40,12 +40,15 @@ _PRIORITIES = {10: "<7>", 20: "<6>", 30: "<4>", 40: "<3>", 50: "<2>"}  # by leve
 
 
 def fields(**values: object) -> dict[str, dict[str, object]]:
-    """The `extra` of a log call: `log.info("pack staged", extra=fields(digest=…, bytes=…))`."""
+    """Returns the `extra` of a log call: `log.info("pack staged", extra=fields(digest=…,
+    bytes=…))`.
+    """
     return {"fields": values}
 
 
 def request_text(request_id: bytes) -> str:
-    """A request id as clients see it and as every line has it: a UUID. Other bytes: in hex."""
+    """Returns a request id as clients see it and as every line has it: a UUID. Other
+    bytes: in hex."""
     text = request_id.hex()
     if len(text) != 32:
         return text
@@ -66,7 +69,9 @@ _work: contextvars.ContextVar[Work | None] = contextvars.ContextVar("work", defa
 
 
 def work_for(work: Work | None) -> contextvars.Token[Work | None]:
-    """Makes the log lines of this task, and of the tasks that it starts, name the request."""
+    """Sets the request whose id appears in the log lines of this task, and of the tasks that it
+    starts.
+    """
     return _work.set(work)
 
 
@@ -294,7 +299,9 @@ def _calm_lost_caller(record: logging.LogRecord) -> bool:
 
 
 def level_of_workers() -> LogLevel:
-    """The log level of processes started for a job: this process's level, without routine lines."""
+    """Returns the log level of processes started for a job: this process's level, without routine
+    lines.
+    """
     threshold = logging.getLogger(_OURS).getEffectiveLevel()
     if threshold <= logging.DEBUG:
         return "debug"

@@ -29,20 +29,23 @@ allocation_hooks: list[Callable[[int], None]] = []
 
 
 def usable_cores(root: Path = _ROOT) -> int:
-    """The cores that this process may run on, or its CPU quota, rounded up, if that is less."""
+    """Returns the cores that this process may run on, or its CPU quota, rounded up, if that is
+    less.
+    """
     if sys.platform != "linux":
         return os.cpu_count() or 1
     return min([len(os.sched_getaffinity(0)), *_cpu_quotas(root)])
 
 
 def usable_memory_bytes(root: Path = _ROOT) -> int:
-    """The machine's memory, or the lowest limit of this process's cgroups."""
+    """Returns the machine's memory, or the lowest limit of this process's cgroups."""
     return min([_physical_bytes(), *(limit for *_, limit in _memory_limits(root))])
 
 
 def threads_max(pid: int | None = None, root: Path = _ROOT) -> int:
-    """The processes and threads that a process's cgroups and its `ulimit -u` allow, by default
-    those of this one. It is `sys.maxsize` without a limit."""
+    """Returns the processes and threads that a process's cgroups and its `ulimit -u` allow, by
+    default those of this one. It is `sys.maxsize` without a limit.
+    """
     process = f"proc/{pid or 'self'}"
     limits = [
         limit

@@ -172,7 +172,8 @@ def report_io_error(error: BaseException) -> None:
 
 
 def cause_of(error: BaseException) -> str:
-    """The name of the errno, the SQLite code or the refusal behind an error; else DAMAGE."""
+    """Returns the name of the errno, the SQLite code or the refusal behind an
+    error; else DAMAGE."""
     if isinstance(error, OSError):
         return errno.errorcode.get(error.errno or 0, type(error).__name__)
     if isinstance(error, QuorepoError):

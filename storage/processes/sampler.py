@@ -45,7 +45,9 @@ _Stack = tuple[CodeType | str, ...]  # the outermost frame first; a text stands 
 
 
 def offer_samples(name: str) -> None:
-    """Starts the waiting thread, if this process belongs to a node. `name` is shown in profiles."""
+    """Starts the thread that waits for profiling requests, if this process belongs to a node.
+    `name` is shown in profiles.
+    """
     folder = os.environ.get(FOLDER_VARIABLE)
     if folder is None:
         return

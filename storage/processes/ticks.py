@@ -15,7 +15,9 @@ _EARLY_S = 0.002  # an event loop may round a timer down
 
 
 def tick_pause_s(now_s: float, interval_s: float) -> float:
-    """Returns a pause of at least 7/8 of `interval_s`, and at most 2 ms more than it."""
+    """Returns how long to sleep so that periodic tasks wake up at the same instants. The pause is
+    at least 7/8 of `interval_s`, and at most 2 ms more than it.
+    """
     grid_s = min(interval_s, _GRID_S_MAX)
     if grid_s <= _EARLY_S or interval_s == float("inf"):
         return interval_s

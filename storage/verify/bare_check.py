@@ -44,7 +44,7 @@ _INFLATE_STEP_BYTES = 2048  # zlib copies what follows an entry in its last step
 def first_fault(
     folder: Path, refs: Sequence[tuple[bytes, bytes]], object_format: ObjectFormat
 ) -> str:
-    """The first object that is missing or damaged, in words; empty if the repository is whole.
+    """Describes the first missing or damaged object; returns "" if the repository is intact.
 
     `refs` are names with their raw ids.
     """

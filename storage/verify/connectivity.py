@@ -1,8 +1,7 @@
 """Checks that every object that a push refers to exists and has the expected type.
 
-Owns the set of references that are still open. The store is closed: whatever a stored object
-refers to is stored (storage/DESIGN.md, invariant 3), so an object that exists needs no walk. Must
-not know how references are found.
+Owns the set of references that are still open. The store is closed: whatever a stored object refers
+to is stored (storage/DESIGN.md, invariant 3), so an object that exists needs no walk.
 """
 
 from __future__ import annotations
@@ -95,7 +94,9 @@ class Connectivity:
         _check_tips(tips, self._existing, self._type_in_pack)
 
     def refused_tips(self, tips: Sequence[Tip]) -> dict[bytes, str]:
-        """The refs among these that can't be set, each with the reason that `check_tips` gives."""
+        """Returns the refs among these that can't be set, each with the reason that `check_tips`
+        gives.
+        """
         refused = {}
         for tip in tips:
             try:

@@ -33,7 +33,7 @@ class ConfigSyntaxError(ValueError):
 
 
 def gitmodules_problems(content: bytes) -> Iterator[Problem]:
-    """What is dangerous about a `.gitmodules` blob, as (message id, text)."""
+    """Yields what is dangerous about a `.gitmodules` blob, as (message id, text)."""
     if len(content) > _GITMODULES_BYTES_MAX:
         yield "gitmodulesLarge", ".gitmodules too large to parse"
         return
@@ -71,7 +71,7 @@ def _submodule_variables(content: bytes) -> Iterator[tuple[bytes, bytes, bytes |
 
 
 def gitattributes_problems(content: bytes) -> Iterator[Problem]:
-    """What is wrong with a `.gitattributes` blob, as (message id, text)."""
+    """Yields what is wrong with a `.gitattributes` blob, as (message id, text)."""
     if len(content) > _GITATTRIBUTES_BYTES_MAX:
         yield "gitattributesLarge", ".gitattributes too large to parse"
     elif max(map(len, content.split(b"\0", 1)[0].split(b"\n"))) >= _GITATTRIBUTES_LINE_BYTES_MAX:
@@ -141,7 +141,7 @@ def _has_plain_host(url: bytes) -> bool:
 
 
 def parse_config(content: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-    """The variables of a configuration file in order, as (section[.subsection].key, value).
+    """Yields the variables of a configuration file in order, as (section[.subsection].key, value).
 
     The value is None for a key without "=". Raises ConfigSyntaxError where git stops.
     """

@@ -47,7 +47,7 @@ _NEEDLES = {
 
 
 def classify_name(name: bytes) -> Name:
-    """All that is special about a name, as git's fsck sees it."""
+    """Returns all that is special about a name, as git's fsck sees it."""
     return (_classified_before if len(name) <= _REMEMBERED_BYTES_MAX else _classified)(name)
 
 

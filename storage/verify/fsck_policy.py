@@ -115,7 +115,9 @@ _BY_LOWER: Final = {message_id.lower(): message_id for message_id in _DEFAULTS}
 
 
 def can_be_relaxed(message_id: str) -> bool:
-    """Whether objects with this flaw can be read all the same."""
+    """Returns whether this fsck error may be downgraded, because objects that have it are still
+    readable.
+    """
     return message_id not in _FATAL
 
 
@@ -151,7 +153,7 @@ class FsckPolicy:
         self._severities: dict[str, Severity] = {**_DEFAULTS, **self.overrides}
 
     def severity(self, message_id: str) -> Severity:
-        """What to do about a message with this id, spelled as git does."""
+        """Returns what to do about a message with this id, spelled as git does."""
         return self._severities[message_id]
 
     def allowed(self) -> dict[str, Severity]:

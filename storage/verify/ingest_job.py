@@ -73,9 +73,13 @@ class Ingest(Job[Ingested]):
         return Ingested(pack, list(refused.items()))
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.upload, index_in_progress(self.upload)]
 
     def for_trial(self) -> Ingest | None:
+        """Returns a version of this job that is safe to kill and run again, or None if there is
+        none.
+        """
         if self.held:
             return self
         if not 0 < self.upload.stat().st_size <= _TRIAL_BYTES_MAX:
@@ -108,4 +112,5 @@ class IngestSeveral(Job[list[Ingested | None]]):
         return results
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [path for job in self.jobs for path in job.abandoned_files()]

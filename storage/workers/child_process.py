@@ -1,6 +1,6 @@
 """Starts a Python module as a child process, and reads its messages and its standard error.
 
-Workers and the process of an import are such children. Must not know what their messages mean.
+Workers and the process of an import are such children.
 """
 
 from __future__ import annotations

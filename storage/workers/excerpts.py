@@ -1,4 +1,5 @@
-"""Lets a read in the edge use an object that only a worker may hold.
+"""Lets a serving process use an object that is too large for it, by having a worker extract the
+part that it needs.
 
 The read needs only an excerpt of such an object: its start, one entry of a tree, or the fields of a
 commit. `excerpt` raises `NeedsExcerpt` with the job that computes it. The read's runner has a
@@ -63,7 +64,9 @@ def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
 
 
 def keep_excerpt[T](budget: ThreadBudget, job: Excerpt[T], found: T) -> bool:
-    """Gives a read the result of its job. Returns False if it then holds too much."""
+    """Stores a worker's result in the read's budget, for the retry of the read. Returns False if it
+    then holds too much.
+    """
     budget.excerpts[job.key()] = found
     budget.excerpt_bytes += max(_EXCERPT_BYTES_MIN, len(encode(found)))
     return budget.excerpt_bytes <= _EXCERPTS_BYTES_MAX

@@ -1,7 +1,6 @@
 """Encodes the messages between a process and its children: four bytes of length, then JSON.
 
-The receiver names the type that it expects. Must not know the messages, which are those of workers
-(storage/workers/jobs.py) and of the process of an import.
+The receiver names the type that it expects.
 """
 
 from __future__ import annotations
@@ -41,7 +40,8 @@ def encode_in_child(message: object) -> Raw:
 
 
 def encode_in_pieces(value: Any) -> Iterator[bytes]:
-    """The bytes of `encode`, with long lists cut up so that an event loop can run in between.
+    """Yields the output of `encode` in pieces, splitting long lists so that an event loop can run
+    in between.
 
     A thread would not help: the encoder holds the interpreter lock until it is done.
     """
@@ -101,7 +101,9 @@ def valid_text(value: object) -> str:
 
 
 def framed(*body: bytes) -> list[bytes]:
-    """The header, then the pieces of the body. Raises ValueError when the body is too long."""
+    """Returns a frame as a list: the length header, then the pieces of the body. Raises ValueError
+    when the body is too long.
+    """
     size = sum(map(len, body))
     if size > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
@@ -117,7 +119,7 @@ def body_size(header: bytes) -> int:
 
 
 def read_body(file: IO[bytes]) -> bytes | None:
-    """The next body; None at the end of the stream, also in the middle of a frame."""
+    """Returns the next body; None at the end of the stream, also in the middle of a frame."""
     header = file.read(FRAME_HEADER.size)
     if len(header) < FRAME_HEADER.size:
         return None

@@ -63,12 +63,13 @@ class Job[T](Struct, forbid_unknown_fields=True):
         raise NotImplementedError
 
     def abandoned_files(self) -> list[Path]:
-        """The temporary files and folders to remove if the job's worker is killed."""
+        """Returns the temporary files and folders to remove if the job's worker is killed."""
         return []
 
     def for_trial(self) -> Job[T] | None:
-        """Returns a form of the job that is safe to kill before this job runs, or None. If that
-        trial finishes, it replaces this job."""
+        """Returns a version of the job that a spare worker may start speculatively and kill, or
+        None. If that trial run finishes, it replaces this job.
+        """
         return self
 
     def check_result(self, result_bytes: int, request_bytes: int) -> None:
@@ -103,7 +104,8 @@ class Order(Struct):
     def of(
         cls, job: Job[Any], repository: PackSetDescription, known: PackLists | None = None
     ) -> Order:
-        """Builds a job's order, without the packs that the worker has in `known`.
+        """Builds the message for a job, omitting the pack digests that the worker already knows
+        from `known`.
 
         The slot is taken out of `known`, because only a finished job shows that the worker has read
         the order.
@@ -177,7 +179,7 @@ def result_too_large(size: int, bytes_max: int) -> LimitExceeded:
 
 
 def out_of_memory(job: str) -> QuorepoError:
-    """The error for a job that needed more memory than a worker may have."""
+    """Returns the error for a job that needed more memory than a worker may have."""
     limit = "limits.worker_memory_bytes_max"
     needs = f"needs more memory than {limit}, or than this node has free"
     if job == "ingest":

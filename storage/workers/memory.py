@@ -1,4 +1,5 @@
-"""Divides a node's memory among its workers: large jobs take turns, and small ones pass them.
+"""Divides a node's memory among its workers: jobs that need much memory wait for a slot, and small
+jobs run without one.
 
 Nobody knows beforehand what a job needs. So a worker looks at its own size as it works, and pauses
 until it has a slot when the job grows large: above `SMALL_BYTES_MAX`, or by a quarter of what the
@@ -52,14 +53,18 @@ _WAITERS: Final = range(2**30, 2**30 + 128)  # each waiting job locks one of the
 
 
 def default_worker_count() -> int:
-    """One worker for each core, as far as the share of small jobs holds them; at least two."""
+    """Returns the default number of workers: one per core, limited by the available memory, and at
+    least two.
+    """
     if is_unlimited_pod():
         return 2
     return max(2, min(usable_cores(), usable_memory_bytes() // 4 // SMALL_BYTES_MAX, _WORKERS_MAX))
 
 
 def auto_front_count() -> int:
-    """Returns one front for each two cores, as far as an eighth of the memory holds them."""
+    """Returns the default number of front processes: one per two cores, using at most an eighth of
+    the memory.
+    """
     if is_unlimited_pod() or usable_cores() < _FRONTS_CORES_MIN:
         return 0
     count = min(usable_cores() // 2, usable_memory_bytes() // 8 // _FRONT_BYTES, _FRONTS_MAX)
@@ -67,15 +72,18 @@ def auto_front_count() -> int:
 
 
 def default_worker_bytes(fronts: int = 0) -> int:
-    """Returns the limit of one worker: what the node's other processes leave, up to 4 GiB."""
+    """Returns the default memory limit of one worker: what the node's other processes leave, up to
+    4 GiB.
+    """
     memory = usable_memory_bytes()
     left = memory - max(_NODE_BYTES, memory // 8) - fronts * _FRONT_BYTES
     return max(128 * MIB, min(left, StorageLimits.worker_memory_bytes_max))
 
 
 def data_bytes() -> int:
-    """Private memory of this process as RLIMIT_DATA counts it, plus the stack; 0 where /proc does
-    not tell. Source: proc_pid_statm(5), field 6."""
+    """Returns this process's private memory as RLIMIT_DATA counts it, plus the stack; 0 if /proc
+    does not report it. Source: proc_pid_statm(5), field 6.
+    """
     try:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read(256).split()[5]) * resource.getpagesize()
@@ -93,8 +101,9 @@ def _warn_once(error: str) -> None:
 
 
 def waiting_jobs(folder: Path) -> int:
-    """The number of the node's jobs that wait for a slot. A worker must not call it, because a
-    process loses its locks when it closes the file."""
+    """Returns the number of the node's jobs that wait for a slot. A worker must not call it,
+    because a process loses its locks when it closes the file.
+    """
     count = 0
     with contextlib.suppress(FileNotFoundError), (folder / _FILE_NAME).open("rb", 0) as file:
         for byte in _WAITERS:
@@ -128,7 +137,9 @@ class MemorySlots:
 
     @contextlib.contextmanager
     def watching(self, job: str) -> Iterator[None]:
-        """Returns a block that pauses for a slot when it grows large. `release` frees the slot."""
+        """Watches a job's memory during a `with` block, and pauses the job for a slot when it grows
+        large. `release` frees the slot.
+        """
         self._began_bytes, self._job = data_bytes() if self._limits else 0, job
         try:
             yield

@@ -6,7 +6,7 @@ after a long wait, tells the queue how long clients wait, and the newest request
 request that has outlasted that timeout has a patient client, and is not overtaken any more.
 
 The shares come before all this: the user with the fewest slots is next, and among its names
-likewise. Reads no clock, and must not know what a slot is.
+likewise. Reads no clock.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Scope = tuple[str, ...]
 
 
 class Request(Protocol):
-    """What the order needs to know of a waiting request."""
+    """The fields of a waiting request that decide its place in the queue."""
 
     scope: Scope  # (user, caller)
     joined_s: float
@@ -39,7 +39,9 @@ class _Timeout(NamedTuple):
 
 
 class QueueOrder:
-    """Chooses a queue's next request, by the timeouts that its clients showed in this backlog."""
+    """Chooses the next request of an overloaded queue, using the client timeouts that it has
+    observed during the current backlog.
+    """
 
     def __init__(self) -> None:
         self._timeouts: dict[Scope, _Timeout] = {}
@@ -51,7 +53,7 @@ class QueueOrder:
         self._turns_s.clear()
 
     def note_abandoned(self, scope: Scope, waited_s: float, worked_s: float, now_s: float) -> None:
-        """Learns from a request whose client left while it held a slot.
+        """Learns a client's timeout from a request that was abandoned while it held a slot.
 
         `scope` has the requests that kept it waiting. Only their order changes, so a user who
         floods the queue and leaves does not reorder the requests of others.
@@ -68,7 +70,7 @@ class QueueOrder:
             self._timeouts[scope] = _Timeout(seconds, now_s + _KEPT_FACTOR * seconds)
 
     def note_turn(self, scope: Scope, now_s: float) -> None:
-        """Records that a caller got a slot, as far as that matters to the order."""
+        """Records when a caller last got a slot, for fairness during a backlog."""
         if not self._timeouts:
             return
 
@@ -81,7 +83,9 @@ class QueueOrder:
             del self._turns_s[oldest]
 
     def patient_after_s(self, scope: Scope, now_s: float) -> float:
-        """Returns the wait after which a request of this scope is not overtaken; usually 0."""
+        """Returns how long a request of this scope must have waited before newer ones may no longer
+        overtake it; usually 0.
+        """
         if not self._timeouts:
             return 0.0
 

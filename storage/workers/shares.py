@@ -1,9 +1,8 @@
 """Shares slots among callers, so that a busy caller leaves some for the others.
 
-A caller is a user, or one of a user's names (`named`). The waiting user that holds the fewest
-slots is next, and users that hold equally many take turns. A user's names share its slots in the
-same way, so more names bring no more slots. `queue_order.py` has the order in detail. Must not know
-what a slot is.
+A caller is a user, or one of a user's names (`named`). The waiting user that holds the fewest slots
+is next, and users that hold equally many take turns. A user's names share its slots in the same
+way, so more names bring no more slots. `queue_order.py` has the order in detail.
 """
 
 from __future__ import annotations
@@ -30,8 +29,9 @@ _is_admitted = contextvars.ContextVar("is_admitted", default=False)
 
 @contextlib.contextmanager
 def admitted() -> Iterator[None]:
-    """Marks work that another limit has bounded already. No line refuses such work, and it takes
-    no capacity from others in a line."""
+    """Exempts the work in a `with` block from the limits on queue length, because another limit has
+    already admitted it. No queue refuses such work, and it takes no queue capacity from others.
+    """
     token = _is_admitted.set(True)
     try:
         yield
@@ -40,12 +40,14 @@ def admitted() -> Iterator[None]:
 
 
 def named(user: str, name: str) -> str:
-    """Returns the key for a named part of a user's share; without a name, the user's own key."""
+    """Returns the fair-share key of a named caller within a user's share; without a name, the
+    user's own key.
+    """
     return f"{user}{_BEFORE_NAME}{name}" if name else user
 
 
 def user_of(caller: str) -> str:
-    """The user whose share the caller uses."""
+    """Returns the user part of a fair-share key."""
     return caller.partition(_BEFORE_NAME)[0]
 
 
@@ -88,7 +90,7 @@ class Shares(_Tally):
         self.reserve = max(1, count_max // _FOR_OTHERS) if has_reserve else 0
 
     def has_capacity(self, caller: str) -> bool:
-        """Whether the caller gets another slot.
+        """Returns whether the caller gets another slot.
 
         Any user may fill `count_max`. A reserve of a quarter lies above that, and a user gets a
         slot there only while it holds fewer than remain free. So a second flood leaves half of the
@@ -121,7 +123,7 @@ def is_cancelled() -> bool:
 
 
 class LineHooks(NamedTuple):
-    """Connects a line to the server that uses it."""
+    """The callbacks through which a fair queue (`Line`) interacts with the server that uses it."""
 
     has_client_left: Callable[[], bool] = is_cancelled  # asked by the task that frees a slot
     on_overtake: Callable[[], None] = lambda: None  # a slot was given to the newest request

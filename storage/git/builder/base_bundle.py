@@ -1,8 +1,9 @@
-"""A bundle of a repository's base pack: what a client downloads before it fetches the rest.
+"""Builds the bundle that git's `bundle-uri` offers: most of a repository, which a client downloads
+before it fetches the rest.
 
-Owns which pack is offered, the bundle's header (gitformat-bundle.txt) and the answer to the v2
-command `bundle-uri`. It offers only a closed pack, without what the client may not see
-(`closed_pack.py`). Must not know transports or permissions.
+This module chooses the pack, and encodes the bundle's header (gitformat-bundle.txt) and the
+response to the v2 command `bundle-uri`. It offers only a closed pack (`closed_pack.py`), without
+the objects that the client may not see.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ class Bundle(Struct):
 
 
 def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
-    """Describes a bundle of what `tips` reach in the closed pack; None if there is no such pack.
+    """Describes a bundle of the objects that `tips` reach in the repository's main pack
+    (`closed_pack`); returns None if there is no such pack.
 
     The names of its refs are made up, since branches move and the bundle stays the same: git keeps
     them as refs/bundles/base-1 and so on, and only uses them to tell what it has.
@@ -77,7 +79,7 @@ def _newest(changes: PackChanges | None, commits: Sequence[bytes]) -> tuple[byte
 
 
 def bundle_uri_answer(uri: str | None) -> bytes:
-    """The whole answer to `bundle-uri`; an empty list when there is no bundle."""
+    """Encodes the response to `bundle-uri`, which is an empty list when there is no bundle."""
     if uri is None:
         return FLUSH
     pairs = ("bundle.version=1", "bundle.mode=all", f"bundle.base.uri={uri}")

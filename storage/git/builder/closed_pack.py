@@ -1,7 +1,8 @@
-"""Selects a clone's entries in a closed pack, without a walk over that pack's commits.
+"""Selects a clone's objects from a closed pack, one that contains everything its objects refer to,
+without walking that pack's commits.
 
-A closed pack has all that its objects refer to. Whoever wants all its roots (`pack_roots.py`) wants
-the whole pack. For other clones, the table of changes tells what the wanted commits reach.
+A client that wants all the pack's roots (`pack_roots.py`) wants the whole pack. For other clones,
+the table of changes shows what the wanted commits reach.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ _WANTED_MIN = 0.9  # of its commits, while the others cannot be left out
 
 
 def closed_pack(objects: PackSet, *, may_read_trees: bool = True) -> PackFile | None:
-    """Returns the pack that holds most of the repository, if it is closed. To find that out may
-    take reading all its trees, once."""
+    """Returns the pack that holds most of the repository, if it is closed: it contains everything
+    that its objects refer to. Finding that out may require reading all its trees, once.
+    """
     pack = max(objects.packs, key=lambda pack: pack.object_count, default=None)
     if pack is None or pack.object_count < _OBJECTS_MIN or not (may_read_trees or has_roots(pack)):
         return None
@@ -37,7 +39,8 @@ def closed_pack(objects: PackSet, *, may_read_trees: bool = True) -> PackFile | 
 
 
 class SplitHistory:
-    """The history that some objects reach, split at the border of a closed pack.
+    """The history of some wanted objects, split into the commits inside the repository's main pack
+    (`closed_pack`) and those outside it.
 
     `outside` are its commits in other packs, and `inside` the first ones that it meets in this one.
     """
@@ -62,8 +65,9 @@ class SplitHistory:
         self.has_all = seen.issuperset(roots.commits) and set(wants.tags).issuperset(roots.tags)
 
     def part(self) -> PackPart | None:
-        """Returns the entries that it reaches in the pack, except perhaps tags and what only they
-        reach. Returns None if that takes the table of changes, and it is not built yet."""
+        """Returns the pack's entries that the wanted objects reach, except perhaps tags and what
+        only they reach. Returns None if that needs the table of changes, which is not built yet.
+        """
         part = PackPart(self._pack)
         part.is_base = True
         part.has_ref_deltas = self._has_ref_deltas
@@ -80,7 +84,9 @@ class SplitHistory:
         return part
 
     def nearly_all(self, tips: Sequence[bytes]) -> PackPart | None:
-        """Returns the whole pack if it reaches most of that, and the visible `tips` reach all."""
+        """Returns the whole pack if the client wants most of its commits and the visible `tips`
+        reach all of it; otherwise None.
+        """
         reader = self._reader
         visible = SplitHistory(reader, self._pack, reader.roots(tips))
         if not visible.has_all:

@@ -1,4 +1,4 @@
-"""Step 2 of the pack builder: copies runs of entries from a stored pack into an answer.
+"""Step 2 of the pack builder: copies runs of entries from a stored pack into the outgoing pack.
 
 Invariant: a copied entry keeps its compressed bytes, and a copied delta is an OFS_DELTA, so its
 base is written before it. A stored REF_DELTA never stays: its base may come later in the file.
@@ -7,8 +7,6 @@ An entry has an *offset* in the stored pack and a *position* in the answer. Its 
 position minus the offset. An OFS_DELTA names its base by the distance between the two entries, so
 its stored bytes are right only if both have the same shift. `Copier` tracks the shifts, and
 `_Splicer` edits the bytes.
-
-Must not know why an entry is selected, nor what becomes of one that it leaves.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ _SHORT_MAX = 0x4080  # distances of up to two bytes
 
 
 class Copier:
-    """Copies one part to `out`.
+    """Copies the selected entries of one stored pack to the outgoing pack `out`.
 
     `skipped` maps the entries that the caller writes itself to their positions in the answer, or
     to None while they are not written.
@@ -51,7 +49,7 @@ class Copier:
             self._shifts = array("q")
 
     def position_of(self, number: int) -> int | None:
-        """Returns where a selected entry lies in the answer; None if it is not written yet."""
+        """Returns a selected entry's offset in the outgoing pack; None if it is not written yet."""
         if number in self.skipped or number >= self._next:
             return self.skipped.get(number)
         shift = self._shifts[bisect_right(self._starts, number) - 1]

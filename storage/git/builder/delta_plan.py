@@ -1,9 +1,10 @@
-"""Chooses the entries of an answer that get new deltas instead of their stored form.
+"""Chooses the entries of an outgoing pack for which a new delta is computed, instead of copying
+their stored form.
 
 A delta costs several times as much CPU as sending the stored bytes, so a fetch spends an effort in
 proportion to the size of its answer, on its largest entries first. Only a large file that hardly
 changed in size, or a file of an unmerged commit, is always tried. The effort is estimated from
-sizes, so the same packs give the same answer. Must not know how an entry is written.
+sizes, so the same packs give the same answer.
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ _BYTES_PER_PROBE: Final = 1024
 
 
 def probes_for(size: int, *, is_thorough: bool = False) -> int:
-    """Returns how many places a fetch may look up to make the delta of an object of this size."""
+    """Returns the most searches for a match in the base that a fetch may spend on the delta of an
+    object of this size.
+    """
     return _PROBES_MIN + size * (_THOROUGH_FACTOR if is_thorough else 1) // _BYTES_PER_PROBE
 
 
@@ -137,8 +140,9 @@ def _estimate(selection: Selection, place: Place, thin: bool) -> tuple[int, int]
 
 
 def pair_by_size(selection: Selection, blobs: Sequence[bytes]) -> None:
-    """Guesses earlier versions among files that are wanted by id, and so have no paths. A partial
-    clone that shows a commit asks for two versions of each file."""
+    """Guesses delta bases by similar size, for blobs that the client requested by id and that
+    therefore have no paths. A partial clone that shows a commit asks for two versions of each file.
+    """
     places = {place: oid for oid in blobs if (place := selection.place_of(oid))}
     selection.sort()
     written: dict[int, bytes] = {}  # by size

@@ -30,7 +30,9 @@ _Base = tuple[bytes, int]  # an id, and its position in the answer or AT_CLIENT
 
 
 class Encoder:
-    """Makes the next entry of `out` from an object's content. `count` counts those entries."""
+    """Encodes objects as new deltas or whole entries for the outgoing pack `out`. `count` is the
+    number of entries that it has encoded.
+    """
 
     def __init__(
         self, selection: Selection, out: PackOutput, position_of: Callable[[Place], int | None]
@@ -53,7 +55,9 @@ class Encoder:
             return None
 
     def encode(self, place: Place) -> bytes:
-        """Returns a new delta, or else the whole object, for a delta that has lost its base."""
+        """Encodes an object whose stored delta base can't be used: as a new delta if possible, and
+        otherwise whole.
+        """
         kind, content = self._read(place)
         if DELTA_ENTRY_BYTES_MIN <= len(content) <= DELTA_OBJECT_BYTES_MAX:
             base = self._relative(place)

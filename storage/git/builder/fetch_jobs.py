@@ -66,7 +66,7 @@ class Negotiate(Job[Negotiation]):
 
 
 class BuiltPack(Struct):
-    """The pack that a worker built for a fetch: a `PackResult` whose parts are (file, start, end).
+    """The result of `BuildPack`: a `PackResult` whose parts are byte ranges (file, start, end).
 
     `packs` are the digests of the stored packs among these files.
     """
@@ -128,6 +128,7 @@ class BuildPack(Job[BuiltPack]):
         )
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.out]
 
 
@@ -186,7 +187,7 @@ class Derive(Job[None]):
 
 
 def forget_visible() -> None:
-    """Drops the kept walk, which holds its repository's packs open."""
+    """Clears this worker's cached reachability walk, which keeps its repository's packs open."""
     _visible.clear()
 
 

@@ -1,4 +1,5 @@
-"""The negotiation of a fetch: which haves are common, whether they suffice, where history is cut.
+"""Negotiates a fetch: finds which haves are common, whether they suffice, and where a shallow
+history ends.
 
 Reads objects, writes nothing, knows no wire format. The wants are checked against the visible
 tips here, so nothing may be sent for a request that did not pass through `negotiate`.

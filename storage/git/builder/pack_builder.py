@@ -41,7 +41,7 @@ def build_pack(
     checks_all: bool = False,
     uses_tables: bool = True,
 ) -> PackResult:
-    """Write the pack that answers a negotiated request to the new file `out`.
+    """Writes the pack for a negotiated fetch to the new file `out`.
 
     `tips` and `uses_tables` are as in `select_objects`.
     `by_reference`: stored packs are named in the result instead of copied, and `out` is there only

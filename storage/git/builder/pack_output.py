@@ -1,6 +1,6 @@
 """Buffers and hashes the bytes of a pack, and writes them to a file or lists them as parts.
 
-A part can refer to a stored pack instead of copying it. Must not know objects.
+A part can refer to a stored pack instead of copying it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ _REFERENCE_BYTES_MIN = 1 << 18  # fewer are copied, because each part has a cost
 
 
 class PackForm(NamedTuple):
-    """What the receiver of a pack can read."""
+    """The options of an outgoing pack, such as whether its receiver accepts thin packs and
+    OFS_DELTAs.
+    """
 
     is_thin: bool = False  # a delta's base may be at the client
     ofs_delta: bool = True
@@ -71,8 +73,9 @@ class PackOutput:
             self._flush()
 
     def reference(self, base: bytes, position: int) -> tuple[int, bytes]:
-        """Returns the type and the base reference for a delta that is written next. `position` is
-        that of the base, or AT_CLIENT."""
+        """Returns the entry type (OFS_DELTA or REF_DELTA) and the encoded base reference for the
+        delta that is written next. `position` is the base's offset in this pack, or AT_CLIENT.
+        """
         self.depths[self.position] = self.depths.get(position, 0) + 1
         if position != AT_CLIENT and self.form.ofs_delta:
             return OFS_DELTA, encode_distance(self.position - position)

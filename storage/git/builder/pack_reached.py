@@ -1,4 +1,6 @@
-"""The worker job that packs a history with no other object, not even as the base of a delta."""
+"""The worker job that packs exactly the objects reachable from some tips, with no extra delta
+bases.
+"""
 
 from __future__ import annotations
 
@@ -24,4 +26,5 @@ class PackReached(Job[int]):
         return self.out.stat().st_size
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.out]

@@ -1,4 +1,4 @@
-"""Describes the finished pack of a fetch. Must not know how it was built."""
+"""Describes the finished pack of a fetch."""
 
 from __future__ import annotations
 

@@ -207,8 +207,9 @@ class VisibleObjects:
         return not self._has_all_trees
 
     def finds_by_packs(self, oid: bytes) -> bool:
-        """Whether a stored object is found without reading all trees. For a commit or a tag, False
-        is final."""
+        """Tries to prove that a stored object is reachable from the packs' tables, without reading
+        all trees. For a commit or a tag, False is final.
+        """
         objects = self._reader.objects
         if oid in self._found:
             return True

@@ -1,4 +1,4 @@
-"""Decides in a worker which stored objects a caller may name by their ids."""
+"""Checks in a worker that objects which a caller names by id are reachable from the refs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ _NEAR_TREES_MAX = 256
 
 
 class Reached:
-    """Tells whether the ref `values` reach a stored object, by the cheapest proof first.
+    """Decides whether a stored object is reachable from the ref targets in `values`, and tries the
+    cheapest proofs first.
 
     A push mostly names what is in the trees that it changes, so those of the commits `near` are
     read first. These commits must be among `values`. The packs' tables come next, and then the walk
@@ -64,7 +65,7 @@ class Reached:
             self._walked_s += time.monotonic() - began_at
 
     def is_confirmed(self, oid: bytes) -> bool:
-        """Whether the object is known to be reached without more of the walk."""
+        """Returns whether the object can be proven reachable without continuing the full walk."""
         if oid in self._near:
             if self._unread.pop(oid, False) is None:
                 self._last_tree = oid
@@ -133,7 +134,8 @@ def _time_limit(walk_s: float) -> Callable[[], None]:
 
 
 class FindReached(Job[dict[bytes, bool]]):
-    """The job that finds whether the ref `values` reach each of the stored objects `oids`.
+    """The job that finds which of the stored objects `oids` are reachable from the ref targets in
+    `values`.
 
     The packs' tables confirm most trees and files, as for a partial clone. Refusing one takes a
     walk through all trees, so the job pauses after `walk_s`, and leaves out the undecided objects.

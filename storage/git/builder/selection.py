@@ -1,7 +1,7 @@
-"""The result of selecting for a fetch: for each stored pack, the set of entries to send.
+"""Holds the objects that a fetch will send, as a set of entries for each stored pack.
 
 Invariant: no object is selected in two packs. An entry's *number* is its place in the order of its
-pack file. Must not know requests, nor how an entry is written.
+pack file.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class PackPart:
 
     @property
     def may_refer(self) -> bool:
-        """Whether an answer may name ranges of the pack instead of copying them."""
+        """Whether the response may refer to byte ranges of this pack instead of copying them."""
         # A cached answer becomes useless when a pack that it refers to is replaced. So it refers
         # only to a clone's closed pack or to a whole pack; the others are merged soon.
         return self.is_base or self.is_whole
@@ -95,26 +95,31 @@ class PackPart:
 
     @cached_property
     def replaced(self) -> set[int]:
-        """The previous versions of what the new commits changed."""
+        """The entry numbers of the previous versions of the objects that the
+        new commits changed."""
         return set(self.before.values())
 
     def mark(self, numbers: Collection[int], value: bool = True) -> None:
-        """Selects entries that are not selected, or the reverse."""
+        """Marks these entries as selected, or as unselected if `value` is false. They must have the
+        opposite state.
+        """
         marks = self.marks
         for number in numbers:
             marks[number] = value
         self.count += len(numbers) if value else -len(numbers)
 
     def runs(self) -> Iterator[tuple[int, int]]:
-        """Yields the start and the stop of each run of selected numbers."""
+        """Yields (start, stop) for each run of consecutive selected entry numbers."""
         return runs_of(self.marks)
 
     def numbers(self) -> Iterator[int]:
-        """Yields the selected numbers in ascending order."""
+        """Yields the numbers of the selected entries in ascending order."""
         return chain.from_iterable(starmap(range, self.runs()))
 
     def at_least(self, size: int) -> list[int]:
-        """Returns the entries that the table has selected and that take so many bytes or more."""
+        """Returns the entries, of those selected from the table of changes, whose stored size is at
+        least `size` bytes.
+        """
         offsets, ends, _, _ = self.pack.entry_table()
         return [n for n in self.before if ends[n] - offsets[n] >= size and self.marks[n]]
 
@@ -132,7 +137,9 @@ class PackPart:
         return {oid for oid in oids if (n := self.number_of(oid)) is not None and self.marks[n]}
 
     def client_has(self, number: int) -> bool:
-        """Whether the table shows that the client has an object that no part sends."""
+        """Returns whether the table of changes shows that the client already has the object of an
+        unselected entry.
+        """
         if self.changes is None or not self.common:
             return False
         first = self.changes.first(number)
@@ -184,7 +191,9 @@ class Selection:
         return sum(part.count for part in self.parts.values())
 
     def place_of(self, oid: bytes, not_in: PackPart | None = None) -> Place | None:
-        """Returns the entry that is selected for an object. `not_in` may save a lookup."""
+        """Returns the pack and entry number that are selected for an object, or None. `not_in` is a
+        part that is known to lack the object, which may save a lookup.
+        """
         place, part = self._listed.get(oid), self._largest
         if place or not part or part is not_in or (number := part.number_of(oid)) is None:
             return place
@@ -215,7 +224,9 @@ class Selection:
             raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
 
     def put(self, part: PackPart, numbers: dict[bytes, int]) -> None:
-        """Selects these entries for objects that are not selected."""
+        """Selects these entries of `part`, given as entry numbers by object id. The objects must
+        not be selected yet.
+        """
         part.mark(numbers.values())
         self._lookups_left += _LOOKUPS_PER_OBJECT * len(numbers)
         self._listed.update(zip(numbers, zip(repeat(part), numbers.values()), strict=True))
@@ -227,22 +238,26 @@ class Selection:
                 place[0].mark(place[1:], False)
 
     def sort(self) -> None:
-        """Orders the parts for writing, and renumbers their ages from 1."""
+        """Sorts the packs into the order in which they are written, and renumbers their `age` from
+        1.
+        """
         parts = sorted(self.parts.values(), key=lambda part: (not part.is_base, part.age))
         self.parts = {part.pack: part for part in parts}
         for age, part in enumerate(parts, 1):
             part.age = age
 
     def client_has(self, oid: bytes) -> bool:
-        """Whether the client is known to have an object that is not sent."""
+        """Returns whether the client is known to have an object that is not sent."""
         return oid in self.known or any(
             (number := part.number_of(oid)) is not None and part.client_has(number)
             for part in self._tabled
         )
 
     def earlier_versions(self, place: Place) -> Iterator[tuple[bytes, Place | None, int]]:
-        """Yields an entry's earlier versions that are written before it, and then one that is not
-        sent. With each come its place, and how many versions earlier it is."""
+        """Yields candidate delta bases for an entry: its earlier versions that are written before
+        it, and then one that is not sent. Each comes with its place, and with how many versions
+        earlier it is.
+        """
         own, own_number = part, number = place
         seen: set[bytes] = set()
         for steps in range(1, _STEPS_MAX + 1):

@@ -29,7 +29,8 @@ class ShallowPlan:
 
 
 def client_shallow(reader: CommitReader, request: FetchRequest) -> tuple[bytes, ...]:
-    """The client's shallow commits that this repository holds; others cannot matter to a walk.
+    """Returns the client's shallow commits that this repository holds; others cannot matter to a
+    walk.
 
     Raises InvalidArgument when one of them is no commit.
     """
@@ -51,8 +52,9 @@ def plan_shallow(
     excluded: Sequence[bytes] = (),
     client_commits: Sequence[bytes] = (),
 ) -> ShallowPlan:
-    """Where the client's history shall end. `excluded` are the commits that `deepen-not` names.
-    `--deepen` sets no end in the history that the client has below the commits `client_commits`.
+    """Computes the client's new shallow boundary. `excluded` are the commits that `deepen-not`
+    names. `--deepen` puts no boundary into the history that the client already has below
+    `client_commits`.
 
     `visible()` are the objects that this client may see. Where its history ends it is given the
     parents, whatever it wants besides: so no hidden commit may pass as such an end.

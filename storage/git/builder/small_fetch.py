@@ -34,8 +34,10 @@ _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
 
 
 def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
-    """Loads what `small_pack` needs. In a thread it loads everything; given the packs' `sizes` in
-    bytes, it loads only what the few newest small packs need. False: that would take long."""
+    """Opens the packs and loads the commit graphs that `small_pack` needs; returns False if that
+    would take long. In a thread it loads everything. Given the packs' `sizes` in bytes, it loads
+    only what the few newest small packs need.
+    """
     if objects in _commits:
         return True
     if sizes is None:

@@ -1,4 +1,5 @@
-"""Selects the objects of commits from the tables of changes (`pack_changes.py`), without trees.
+"""Selects the trees and blobs of new commits from precomputed per-commit lists (`pack_changes.py`),
+without reading trees.
 
 A commit's tree holds only what the commit changed, and what its parents' trees hold. So the changes
 of all new commits complete a client that has their other parents.
@@ -24,8 +25,10 @@ _COMMON_PER_NEW_MAX = 20  # commits of the client that are searched for the new 
 def parts_of_range(
     reader: CommitReader, commits: CommitRange, grafts: Set[bytes]
 ) -> tuple[list[PackPart], set[bytes]]:
-    """Returns what the tables select for the new commits, oldest part first, and the commits that
-    no table knows completely. The client gets no parents of `grafts`, so those are among them."""
+    """Selects the new commits' objects from the packs' tables of changes. Returns the selected
+    parts, oldest first, and the commits that no table covers completely. The client gets no parents
+    of `grafts`, so those are among the latter.
+    """
     objects, parts = reader.objects, []
     left = set(commits.new).difference(grafts)
     for pack in reversed(objects.packs):  # most new commits are in the newest packs
@@ -67,8 +70,9 @@ def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Col
 
 
 def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool) -> Iterator[bytes]:
-    """Yields the commits that first brought a large file, as far as the table knows. Their trees
-    may show that it was moved or renamed, or has an earlier version in another pack."""
+    """Yields the commits that added a large file, as far as the pack's table of changes shows.
+    Their trees may show that it was moved or renamed, or has an earlier version in another pack.
+    """
     changes, before, seen = part.changes, part.before, set()
     if not changes or (changes.is_closed and not is_shallow and len(commits.new) >= _MANY_COMMITS):
         return
@@ -82,7 +86,8 @@ def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool)
 
 
 def prefer_deltas(selection: Selection, parts: Sequence[PackPart]) -> None:
-    """Moves an object that one of `parts` would send whole to a later one that has it as a delta.
+    """Replaces the selected whole copy of an object with a copy that a later pack of `parts` stores
+    as a delta.
 
     A merged pack has the newest version of each file whole. The next merged pack has it too, as a
     delta of a later version. With that copy an answer has each file whole only once.

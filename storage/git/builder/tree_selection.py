@@ -1,7 +1,8 @@
-"""Selects trees and files by reading trees, where no table of changes can answer.
+"""Selects the trees and blobs of a fetch by reading trees, for commits that no precomputed table
+covers.
 
 A commit is compared with its parents, so only the folders that differ are read. By induction over
-history, all that a new commit's tree holds is then chosen or at the client. Must not know requests.
+history, all that a new commit's tree holds is then chosen or at the client.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _SEARCHED_TREES_MAX = 64  # root trees of the client
 
 
 class TreeSelection:
-    """The trees and files that were found so far, by id.
+    """Collects the ids of the trees and blobs that a fetch must send, and of those that the client
+    has.
 
     Attributes:
         chosen: the objects to send.
@@ -51,12 +53,13 @@ class TreeSelection:
         self._descend(trees, self.known, self.chosen)
 
     def take_all(self, trees: Iterable[bytes]) -> None:
-        """Chooses these trees and all below them."""
+        """Selects these trees and everything below them."""
         self._descend(trees, self.chosen, self.known)
 
     def take_to_depth(self, roots: Iterable[tuple[bytes, int]], depth_max: int) -> None:
-        """Chooses what lies above a depth, below (tree, its depth). It reads a tree again if it
-        meets it nearer to a root."""
+        """Selects the objects below `roots`, given as (tree, its depth), whose depth is less than
+        `depth_max`. It reads a tree again if it finds it nearer to a root.
+        """
         depths: dict[bytes, int] = {}
         for root in roots:
             pending = [root]
@@ -78,9 +81,10 @@ class TreeSelection:
     def take_changes(
         self, commits: Sequence[bytes], grafts: Container[bytes], client_trees: Sequence[bytes]
     ) -> None:
-        """Chooses what these commits changed, which come newest first. One whose parents are not
-        sent is compared with the client's root trees `client_trees`, or else with the commit before
-        it."""
+        """Selects the trees and blobs that these commits changed; the commits are given newest
+        first. One whose parents are not sent is compared with the client's root trees
+        `client_trees`, or else with the commit before it.
+        """
         reader = self._reader
         last: list[bytes] = []
         for oid in reversed(commits):
@@ -90,8 +94,10 @@ class TreeSelection:
             self._count(len(self.chosen))
 
     def drop_moved(self, client_trees: Sequence[bytes], kept: set[bytes]) -> None:
-        """Drops what the client's root trees `client_trees` hold at any path, except `kept`. It
-        reads them only if many chosen bytes have no previous version."""
+        """Deselects the objects, except `kept`, that the client already has at any path of its root
+        trees `client_trees`, such as moved files. It reads them only if many chosen bytes have no
+        previous version.
+        """
         located = map(self._reader.objects.located, self.chosen.difference(self.earlier, kept))
         sums = accumulate(pack.end_of(offset) - offset for pack, offset in located)
         if any(total > _UNEXPLAINED_BYTES_MAX for total in sums):

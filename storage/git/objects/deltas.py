@@ -1,6 +1,6 @@
 """Computes deltas, for fetches and for merged packs. Format: gitformat-pack(5).
 
-Owns finding what two versions of one thing have in common. Must not know packs or what is sent.
+Owns finding what two versions of one thing have in common.
 
 A few bytes of the target are looked up in the base, and each match is extended both ways by the
 interpreter's native comparison. So the cost follows the edits, and the content needs no lines.
@@ -44,16 +44,19 @@ _COPY_FLAGS = {bytes(n >> bit & 1 for bit in range(6)): bytes([0x80 | n]) for n 
 
 
 def may_be_similar(base: bytes, target: bytes, hits_min: int = 1) -> bool:
-    """Tells whether `base` has `hits_min` of twelve samples of `target`. It is far quicker than a
-    delta, and by default seldom misses a base that has a quarter of the target."""
+    """Estimates whether `base` is a useful delta base: whether it contains at least `hits_min` of
+    twelve samples of `target`. It is far quicker than a delta, and by default seldom misses a base
+    that has a quarter of the target.
+    """
     starts = range(0, max(1, len(target) - _PROBE_BYTES), 1 + len(target) // _SAMPLES)
     hits = (target[start : start + _PROBE_BYTES] in base for start in starts)
     return hits_min in accumulate(map(int, hits))
 
 
 def make_delta(base: bytes, target: bytes, probes_max: int | None = None) -> bytes:
-    """Returns the delta that makes `target` of `base`. With `probes_max` it looks up no more places
-    than that, and inserts what it had to skip."""
+    """Returns a delta that turns `base` into `target`. With `probes_max` it looks up no more places
+    than that, and inserts what it had to skip.
+    """
     head = common_start(base, target)
     tail = common_end(base, target, min(len(base), len(target)) - head)
     writer = _DeltaWriter(len(base), len(target))
@@ -64,7 +67,8 @@ def make_delta(base: bytes, target: bytes, probes_max: int | None = None) -> byt
 
 
 def reverse_delta(delta: bytes, base: bytes) -> bytes:
-    """Returns a delta that makes `base` of the result of `delta`, which must be valid for `base`.
+    """Returns a delta that turns the result of `delta` back into `base`; `delta` must be valid for
+    `base`.
 
     It needs no search: each range that `delta` copies is copied back, and the rest is inserted.
     """

@@ -15,7 +15,9 @@ _SMALL_WINDOW_BYTES = 1 << _SMALL_WINDOW_BITS
 
 
 def with_base(data: bytes, type_num: int, reference: bytes, hash_bytes: int) -> bytes:
-    """Returns the entry of a delta with another type, and another reference to its base."""
+    """Rewrites the header of a delta entry with another type (OFS_DELTA or REF_DELTA) and another
+    base reference.
+    """
     place = 0
     while data[place] & 0x80:
         place += 1

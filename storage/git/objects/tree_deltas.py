@@ -122,7 +122,8 @@ def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
 def outline_of(
     delta: bytes, content: bytes, base_ends: Sequence[int], entry: re.Pattern[bytes]
 ) -> Outline | None:
-    """Parses the tree `content` only between the runs of whole entries that its delta copied.
+    """Summarizes a tree that is stored as a delta, parsing only the entries that the delta did not
+    copy whole from its base.
 
     `entry` matches one entry. None: something else lies between two runs.
     """

@@ -74,12 +74,14 @@ class TreeEntries:
         self._last: dict[bytes, bytes] = {}
 
     def read(self, tree: bytes) -> list[Entry]:
-        """All entries in their order. Raises NotFound."""
+        """Returns all entries in their order. Raises NotFound."""
         return self._findall(self._content(tree))
 
     def compared(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:
-        """Returns the tree's entries that no base has, and by name the bases' entries that it
-        replaced or removed, except gitlinks. Raises NotFound."""
+        """Compares a tree with its versions `bases` in the parent commits. Returns the entries that
+        no base has, and by name the bases' entries that it replaced or removed, except gitlinks.
+        Raises NotFound.
+        """
         if not bases:
             return self.read(tree), {}
         changed, before = self.difference(tree, bases[0])

@@ -1,4 +1,4 @@
-"""Looks up names in a tree that is too large for the edge to parse."""
+"""Looks up names in a tree that is so large that only a worker process may parse it."""
 
 from __future__ import annotations
 
@@ -28,5 +28,7 @@ class FindEntries(Excerpt[list[tuple[bytes, bytes] | None]]):
 
 
 def may_have(content: bytes, name: bytes) -> bool:
-    """Whether a tree's bytes may hold an entry of this name. False is certain."""
+    """Returns whether a tree may have an entry of this name, by a substring search. There are false
+    positives, but no false negatives.
+    """
     return b" %b\0" % name in content

@@ -73,7 +73,7 @@ class RefsView:
     object_format: ObjectFormat
 
     def head_oid(self) -> bytes | None:
-        """The object id HEAD resolves to; None when it is unborn."""
+        """Returns the object id HEAD resolves to; None when it is unborn."""
         if self.detached_head is not None:
             return self.detached_head
         row = None if self.head is None else self.table.find(self.head)
@@ -90,7 +90,9 @@ class RefsView:
         return RefTable.of(self.refs, self.object_format)
 
     def tips(self) -> list[bytes]:
-        """The distinct object ids of all refs and of a detached HEAD, in the order of the refs."""
+        """Returns the distinct object ids of all refs and of a detached HEAD, in the order of the
+        refs.
+        """
         return list(self._tips)
 
     @cached_property
@@ -102,7 +104,9 @@ class RefsView:
 
 
 def advertise_upload_pack_v0(view: RefsView, version: int = 0) -> bytes:
-    """The ref advertisement of protocol v0 (`version` 0) or v1 (`version` 1), flush included."""
+    """Returns the ref advertisement of protocol v0 (`version` 0) or v1 (`version` 1), flush
+    included.
+    """
     head_oid = view.head_oid()
     first = None if head_oid is None else _ref_line(head_oid, b"HEAD")
     # git names the target of HEAD only where HEAD resolves; v2 has `unborn` for the rest.
@@ -112,13 +116,15 @@ def advertise_upload_pack_v0(view: RefsView, version: int = 0) -> bytes:
 
 
 def advertise_receive_pack(view: RefsView, version: int = 0) -> bytes:
-    """The advertisement that a push sees: refs without HEAD and without peeled values."""
+    """Returns the advertisement that a push sees: refs without HEAD and without peeled values."""
     words = capabilities.receive_pack_capabilities(view.object_format)
     return _advertisement(view, None, Form.PLAIN, words, version)
 
 
 def with_haves(advertisement: bytes, commits: Iterable[bytes]) -> bytes:
-    """Adds commits that no ref names, and whose history a push need not send."""
+    """Adds `.have` lines to a push's advertisement, for commits whose history the client need not
+    send.
+    """
     lines = (encode(_ref_line(oid, b".have") + b"\n") for oid in commits)
     return b"".join([advertisement.removesuffix(FLUSH), *lines, FLUSH])
 
@@ -138,7 +144,7 @@ def advertise_unborn(version: int = 0, client: PushClient = "any") -> bytes:
 
 
 def advertise_capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) -> bytes:
-    """The capability advertisement of protocol v2, flush included."""
+    """Returns the capability advertisement of protocol v2, flush included."""
     words = capabilities.capabilities_v2(object_format, bundle_uri=bundle_uri)
     lines = [b"version 2", *words]
     return b"".join(encode(line + b"\n") for line in lines) + FLUSH
@@ -164,12 +170,14 @@ def _advertisement(
 
 
 def object_format_capability(object_format: ObjectFormat) -> bytes:
-    """`object-format=sha1` or `object-format=sha256`."""
+    """Returns `object-format=sha1` or `object-format=sha256`."""
     return b"object-format=" + object_format.name_bytes
 
 
 def upload_pack_capabilities(object_format: ObjectFormat, head: bytes | None) -> bytes:
-    """The space-separated list of a v0 or v1 advertisement; `head` is what HEAD points to."""
+    """Returns the space-separated capabilities of a v0 or v1 advertisement; `head` is the ref that
+    HEAD points to.
+    """
     words = [*_UPLOAD_PACK]
     if head is not None:
         words.append(b"symref=HEAD:" + head)
@@ -178,14 +186,15 @@ def upload_pack_capabilities(object_format: ObjectFormat, head: bytes | None) ->
 
 
 def receive_pack_capabilities(*object_formats: ObjectFormat) -> bytes:
-    """The space-separated list of receive-pack's advertisement. Of several formats the first is
-    that of the advertised ids, and the client names the one that it takes."""
+    """Returns the space-separated list of receive-pack's advertisement. Of several formats the
+    first is that of the advertised ids, and the client names the one that it takes.
+    """
     formats = map(object_format_capability, object_formats)
     return b" ".join([*_RECEIVE_PACK, *formats, b"agent=" + AGENT])
 
 
 def capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) -> tuple[bytes, ...]:
-    """The lines of a protocol v2 capability advertisement, after `version 2`."""
+    """Returns the lines of a protocol v2 capability advertisement, after `version 2`."""
     return (
         b"agent=" + AGENT,
         b"ls-refs=unborn",

@@ -1,7 +1,6 @@
 """Parses the header of a git bundle as it arrives: gitformat-bundle(5), versions 2 and 3.
 
-Only a self-contained bundle can become a repository. Must not know the source of the bytes or the
-content of the pack.
+Only a self-contained bundle can become a repository.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The bytes of a fetch's answer: acknowledgments, shallow lines and the frames around the pack.
+"""Encodes the response to a fetch: acknowledgments, shallow lines and the side-band frames around
+the pack.
 
 Pure encoders; the pack itself is built by `pack_builder.py` in a worker. The order of the
 sections and the acknowledgment rules are those of git's upload-pack.c.
@@ -30,7 +31,7 @@ _NOT_A_PACK = b"ERR "  # neither the signature of a pack, nor the length of a pa
 
 
 def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:
-    """Whether the answer ends with a pack, rather than with acknowledgments of haves."""
+    """Returns whether the response includes a pack, rather than only acknowledgments of haves."""
     if not request.wants or not request.negotiates:
         return False
     if request.done:
@@ -46,7 +47,8 @@ def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:
 
 
 def fetch_preamble(request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Everything before the pack, or the whole answer when no pack follows (`sends_pack`)."""
+    """Returns everything before the pack, or the whole answer when no
+    pack follows (`sends_pack`)."""
     if request.version == 2:
         return _preamble_v2(request, negotiation)
     if not request.wants:
@@ -61,12 +63,14 @@ def fetch_preamble(request: FetchRequest, negotiation: Negotiation) -> bytes:
 
 
 def fetch_epilogue(request: FetchRequest) -> bytes:
-    """What follows the pack's last byte."""
+    """Returns what follows the pack's last byte."""
     return FLUSH if request.side_band else b""
 
 
 def sideband(data: bytes, band: int, packet_bytes_max: int) -> bytes:
-    """`data` cut into side-band frames of at most `packet_bytes_max` bytes each, header and all."""
+    """Splits `data` into side-band frames of at most `packet_bytes_max` bytes each, header
+    included.
+    """
     view = memoryview(data)
     step = packet_bytes_max - 5
     frames: list[bytes | memoryview] = []
@@ -83,15 +87,16 @@ def pack_frames(request: FetchRequest, data: bytes) -> bytes:
 
 
 def progress_frames(request: FetchRequest, text: str) -> bytes:
-    """Progress in band 2, which git prints after `remote: `; nothing for a client that has no
-    band or wants none. `text` ends with a newline or a carriage return.
+    """Encodes progress text in side-band 2, which git prints after `remote: `. Returns nothing for
+    a client that has no side-band or wants no progress. `text` ends with a newline or a carriage
+    return.
     """
     return b"" if request.no_progress else warning_frames(request, text)
 
 
 def warning_frames(request: FetchRequest, text: str) -> bytes:
-    """Frames for a message that the user must read. Every git without a terminal sends
-    `no-progress`, so that option does not suppress them, and git still prints them.
+    """Encodes a message that the user must read as side-band frames. Every git without a terminal
+    sends `no-progress`, so that option does not suppress them, and git still prints them.
     """
     if not (request.side_band and text):
         return b""

@@ -2,7 +2,6 @@
 
 Pure parsers: a complete request body goes in, a request value comes out. The grammar is git's
 Documentation/gitprotocol-pack.txt (v0, v1) and gitprotocol-v2.txt; refusals use git's words.
-Must not know refs, objects or how a request is answered.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def parse_v0_request(
     lines_max: int = LINES_MAX,
     filters_max: int = FILTERS_COMBINED_MAX,
 ) -> FetchRequest:
-    """Read the body of a v0 or v1 fetch over smart HTTP.
+    """Parses the body of a v0 or v1 fetch over smart HTTP.
 
     No wants at all (an empty body, a lone flush) is a request that asks for nothing. Raises
     InvalidArgument in git's words, LimitExceeded for more than `lines_max` lines.

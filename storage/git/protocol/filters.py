@@ -37,7 +37,7 @@ class ObjectFilter:
     only_type: int | None = None
 
     def combined_with(self, other: ObjectFilter) -> ObjectFilter:
-        """The filter that keeps what both keep."""
+        """Returns the filter that keeps what both keep."""
         only_type = _agreed(self.only_type, other.only_type)
         return ObjectFilter(
             _smaller(self.blob_bytes_limit, other.blob_bytes_limit),
@@ -54,8 +54,8 @@ class ObjectFilter:
 
 
 def parse_filter(specification: bytes, combined_max: int = FILTERS_COMBINED_MAX) -> ObjectFilter:
-    """Read one filter. Combinations may be nested; all filters in them, combinations too, are at
-    most `combined_max`, which bounds the nesting as well.
+    """Parses one filter specification, such as `blob:none`. Combinations may be nested; all filters
+    in them, combinations too, are at most `combined_max`, which bounds the nesting as well.
 
     Raises InvalidArgument when it is malformed or of a kind not served here, LimitExceeded.
     """

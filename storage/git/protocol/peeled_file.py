@@ -31,7 +31,9 @@ _CACHE_BYTES_MAX = 1024 * 1024
 
 
 def peel(packs: PackSet, oid: bytes) -> bytes | None:
-    """Follows tags of tags to the end, as git does. None: `oid` is no tag. Raises NotFound."""
+    """Follows a chain of annotated tags to the object at its end, as git does. Returns None if
+    `oid` is not a tag. Raises NotFound.
+    """
     spend()
     if packs.object_type(oid) != TAG:
         return None

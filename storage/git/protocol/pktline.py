@@ -36,14 +36,17 @@ _HEX_DIGITS = frozenset(b"0123456789abcdefABCDEF")
 
 
 def encode(payload: bytes) -> bytes:
-    """One data packet. `payload` is at most `LINE_BYTES_MAX` bytes; more is a bug of the caller."""
+    """Encodes one data pkt-line. `payload` is at most `LINE_BYTES_MAX` bytes; more is a bug of the
+    caller.
+    """
     if len(payload) > LINE_BYTES_MAX:
         raise ValueError(f"a pkt-line holds {LINE_BYTES_MAX} bytes, not {len(payload)}")
     return b"%04x" % (len(payload) + 4) + payload
 
 
 def error_packet(message: str) -> bytes:
-    """An `ERR` packet, which ends the conversation; git prints `remote error: <message>`."""
+    """Returns an `ERR` packet, which ends the conversation; git prints
+    `remote error: <message>`."""
     text = " ".join(message.split()).encode("utf-8", "replace")
     return encode(b"ERR " + text[: LINE_BYTES_MAX - 4])
 
@@ -70,14 +73,14 @@ class PktLineReader:
         return self._buffer.startswith(b"P", self._position)
 
     def feed(self, data: bytes) -> None:
-        """Add bytes to the input."""
+        """Appends bytes to the input."""
         if self._position:
             del self._buffer[: self._position]
             self._position = 0
         self._buffer += data
 
     def next_packet(self) -> Packet | None:
-        """The next packet, or None when more bytes are needed first.
+        """Returns the next packet, or None when more bytes are needed first.
 
         Raises InvalidArgument on a length that is not one.
         """
@@ -99,7 +102,7 @@ class PktLineReader:
         return bytes(self._buffer[start + 4 : start + length])
 
     def take_rest(self) -> bytes:
-        """Everything fed and not taken as a packet; the reader is empty afterwards."""
+        """Returns everything fed and not taken as a packet; the reader is empty afterwards."""
         rest = bytes(self._buffer[self._position :])
         self._buffer.clear()
         self._position = 0
@@ -107,7 +110,9 @@ class PktLineReader:
 
 
 def read_all(body: bytes) -> Iterator[Packet]:
-    """All packets of a complete request body. Raises InvalidArgument when it ends inside of one."""
+    """Yields all packets of a complete request body. Raises InvalidArgument when it ends inside of
+    one.
+    """
     reader = PktLineReader()
     for start in range(0, len(body), PACKET_BYTES_MAX):  # the reader copies what it is fed
         reader.feed(body[start : start + PACKET_BYTES_MAX])

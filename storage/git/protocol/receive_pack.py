@@ -134,7 +134,7 @@ class ReceivePackParser:
         return any(not command.deletes for command in self.commands)
 
     def feed(self, data: bytes) -> bytes:
-        """Take the next piece of the body; returns the part of it that belongs to the pack."""
+        """Consumes the next piece of the body; returns the part of it that belongs to the pack."""
         if self.finished:
             return data
         self._reader.feed(data)
@@ -311,8 +311,8 @@ def parse_report(lines: Iterable[bytes], names: Iterable[bytes]) -> PushReport:
 
 
 def push_progress(text: str, capabilities: PushCapabilities) -> bytes:
-    """Text for the user while the push is handled (`remote: …`); empty when the client has no
-    band for it or is quiet.
+    """Encodes text that the user sees during a push (`remote: …`); empty if the client has no
+    side-band or is quiet.
     """
     if not capabilities.side_band_64k or capabilities.quiet:
         return b""

@@ -5,7 +5,7 @@ The table of the next revision shares every block in which nothing changed. So t
 a push costs as much as the push changed, however many refs there are. A table that is read from its
 file (`ref_table_file.py`) is parsed only when a row is needed.
 
-Immutable; threads may share it. Must not know what a client may see, nor where the refs come from.
+Immutable; threads may share it.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Block:
 
     @classmethod
     def of(cls, rows: Sequence[RefRow], width: int) -> Block:
-        """The block of these rows, at least one."""
+        """Builds a block from one or more rows."""
         size = 2 * width + len("0000 \n")
         lines = []
         has_tags = False
@@ -111,7 +111,9 @@ class Block:
         return rows
 
     def counted_rows(self) -> list[RefRow]:
-        """Like `rows`, but charges the read budget, for a scan of any length."""
+        """Like `rows`, but charges the read budget, so that a scan of many blocks can be
+        interrupted.
+        """
         spend(self.count / _ROWS_PER_STEP)
         return self.rows()
 
@@ -201,13 +203,13 @@ class RefTable(Sequence[RefRow]):
 
     @classmethod
     def of(cls, rows: Sequence[RefRow], object_format: ObjectFormat) -> RefTable:
-        """The table of rows that are sorted by name."""
+        """Returns the table of rows that are sorted by name."""
         if isinstance(rows, RefTable):
             return rows
         return cls(_blocks(rows, object_format.hash_bytes), object_format)
 
     def patched(self, changes: _Changes) -> RefTable:
-        """The table after `changes`. Blocks without a change are shared."""
+        """Returns a new table with `changes` applied. Blocks without a change are shared."""
         if not self.blocks:
             return RefTable(_merged((), changes, self.object_format.hash_bytes), self.object_format)
         by_block: dict[int, dict[bytes, tuple[bytes, bytes | None] | None]] = {}
@@ -224,7 +226,7 @@ class RefTable(Sequence[RefRow]):
         return RefTable(blocks, self.object_format)
 
     def without(self, hidden: Sequence[bytes]) -> RefTable:
-        """The table without the refs of these names and those below them."""
+        """Returns the table without the refs of these names and those below them."""
         ranges = self._ranges([name + b"/" for name in hidden])
         ranges += [(self._place(name), self._place(name + b"\0")) for name in hidden]
         kept: list[Block] = []
@@ -235,13 +237,13 @@ class RefTable(Sequence[RefRow]):
         return RefTable(kept, self.object_format)
 
     def find(self, name: bytes) -> RefRow | None:
-        """The row of a ref by its full name."""
+        """Returns the row of a ref by its full name."""
         # No ref name has a zero byte.
         found = next(self._cut(self._place(name), self._place(name + b"\0")), None)
         return None if found is None else found.rows()[0]
 
     def block_of(self, name: bytes) -> int:
-        """The number of the only block in which this name can be; -1 when there is none."""
+        """Returns the index of the only block that can contain this name, or -1."""
         return bisect_right(self._firsts, name) - 1
 
     def starting_with(self, prefix: bytes) -> RefTable:
@@ -254,7 +256,8 @@ class RefTable(Sequence[RefRow]):
             yield from (name for name, _, _ in block.rows())
 
     def page(self, prefix: bytes, after: bytes, limit: int, descending: bool = False) -> RefTable:
-        """The next `limit` refs with this prefix, in a listing whose last name was `after`.
+        """Returns the next page of at most `limit` refs with this prefix, continuing after the name
+        `after`.
 
         The result is sorted by name in either direction, and shares its inner blocks.
         """
@@ -268,13 +271,15 @@ class RefTable(Sequence[RefRow]):
         return self._between(self._place_of_row(start), self._place_of_row(stop))
 
     def position(self, name: bytes | None) -> int:
-        """How many refs have a name before this one; all for None."""
+        """Returns how many refs sort before `name`; for None, the number of all refs."""
         number, start = self._place(name)
         before = self.blocks[number].stored.count(b"\n", 0, start) if start else 0
         return self._starts[number] + before
 
     def lines(self, form: Form, prefixes: Sequence[bytes] = ()) -> list[bytes]:
-        """The lines of the refs whose name starts with one of `prefixes`, of all without any."""
+        """Returns the lines of the refs whose name starts with one of `prefixes`, of all without
+        any.
+        """
         if not prefixes or b"" in prefixes:
             return [block.lines(form) for block in self.blocks]
         return [
@@ -289,11 +294,11 @@ class RefTable(Sequence[RefRow]):
         return hashlib.sha256(b"".join(block.digest for block in self.blocks)).digest()
 
     def tips(self) -> dict[bytes, None]:
-        """The object ids of all refs, each once, in their order."""
+        """Returns the object ids of all refs, each once, in their order."""
         return dict.fromkeys(chain.from_iterable(block.tips for block in self.blocks))
 
     def tags(self) -> Iterator[RefRow]:
-        """The rows of annotated tags."""
+        """Yields the rows of annotated tags."""
         return chain.from_iterable(block.tags for block in self.blocks)
 
     def __len__(self) -> int:
@@ -401,7 +406,7 @@ class RefMap(Mapping[bytes, bytes]):
         return len(self._table)
 
     def position(self, name: bytes) -> int:
-        """How many names are before this one."""
+        """Returns how many ref names sort before `name`."""
         return self._table.position(name)
 
     def starting_with(self, prefix: bytes) -> Iterator[bytes]:

@@ -16,7 +16,7 @@ _PART_BYTES_MAX = _FILE_NAME_BYTES_MAX - len(".lock")
 
 
 def check_ref_name(name: bytes) -> str | None:
-    """None when `name` may be created in a repository, else the reason in lowercase words.
+    """Returns why `name` is not a valid ref name, in lowercase words, or None if it is valid.
 
     As git's receive-pack does, the part after `refs/` is checked and must itself have two levels:
     `refs/heads/main` is fine, `refs/main` is not.
@@ -44,7 +44,7 @@ def check_ref_name(name: bytes) -> str | None:
 
 
 def check_clonable_name(name: bytes) -> str | None:
-    """Returns why a valid full name breaks the clones that fetch it, or None.
+    """Returns why a ref with this valid name would break the clones that fetch it, or None.
 
     Only for new refs, and only in the edge: apply accepts these names, and repositories have them.
     """
@@ -64,7 +64,7 @@ def check_clonable_name(name: bytes) -> str | None:
 
 
 def check_new_name(name: bytes) -> str | None:
-    """Returns why the API creates no ref with a valid full name, or None.
+    """Returns why the API refuses to create a ref with this otherwise valid name, or None.
 
     Beyond `check_clonable_name`, it refuses some branches and tags that a push may bring.
 

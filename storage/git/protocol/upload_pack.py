@@ -60,8 +60,8 @@ def excluded_tips(request: FetchRequest, view: RefsView) -> list[bytes]:
 def resolve_wanted_refs(
     request: FetchRequest, resolve: Callable[[bytes], bytes | None]
 ) -> FetchRequest:
-    """The request with its `want-ref` lines turned into wants. `resolve` gives the object id of a
-    full name or HEAD; None where this client sees no such ref.
+    """Returns the request with its `want-ref` lines turned into wants. `resolve` gives the object
+    id of a full name or HEAD; None where this client sees no such ref.
 
     Raises NotFound, in git's words, for a ref that is not there (any more).
     """

@@ -35,7 +35,8 @@ _SECRET_KEY, _SECRET_SUBKEY = b"\xc5\xff", b"\xc7\xff"
 
 
 def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, cert: Any) -> bool:
-    """Returns whether the key made this signature before `cert` last changed.
+    """Verifies a signature that was made before the newest self-signature of the certificate
+    `cert`.
 
     `pgp` is the module pysequoia, and `cert` a `Cert` of it without secret keys. The caller has
     checked `may_sign_now`.
@@ -58,7 +59,8 @@ def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, ce
 
 @functools.lru_cache(maxsize=64)
 def may_sign_now(pgp: Any, certificate: bytes, key_id: str, _now_s: int) -> bool:
-    """Returns whether a key is bound for signing, strong, unexpired and unrevoked.
+    """Returns whether an OpenPGP key may sign now: it is a signing key, and neither weak, expired
+    nor revoked.
 
     pysequoia checks that only when it selects a secret key, so this key gets a placeholder secret.
     `_now_s` makes a cached answer last for a second.

@@ -44,12 +44,12 @@ class Certificate(NamedTuple):
 
 
 def is_openpgp(armored: bytes) -> bool:
-    """Whether a key or a signature is in OpenPGP's text form."""
+    """Returns whether a key or a signature is in OpenPGP's text form."""
     return b"-----BEGIN PGP " in armored
 
 
 def ssh_key_id(key: bytes) -> str:
-    """The id of a public key in SSH's wire format."""
+    """Returns the id of a public key in SSH's wire format."""
     return hashlib.sha256(key).hexdigest().upper()
 
 
@@ -168,7 +168,7 @@ def _without_outdated_user_ids(certificate: bytes) -> bytes:
 
 
 def revoked_keys(certificate: bytes) -> list[str]:
-    """Returns the ids of the key and subkeys of an OpenPGP key that a revocation has ended."""
+    """Returns the ids of the revoked keys, primary or subkeys, of an OpenPGP certificate."""
     pgp = _sequoia()
     packets = pgp.packet.PacketPile.from_bytes(certificate)
     primary, *subkeys = (packet.key_id.upper() for packet in packets if packet.key_id)
@@ -208,8 +208,9 @@ def _type_of(packet: Any) -> Any:
 
 
 def validity_of(certificate: bytes) -> tuple[float, str]:
-    """Returns the Unix time at which expiry or revocation ends an OpenPGP key's signing, and the
-    cause and the fix if it cannot sign now."""
+    """Returns the Unix time until which an OpenPGP key can sign, given its expiry and revocations,
+    and a message with the cause and the fix if it cannot sign now.
+    """
     pgp, revoked = _sequoia(), revoked_keys(certificate)
     primary, ends = _expiries(certificate)
     if left := [end for key_id, end in ends.items() if key_id not in revoked]:
@@ -224,7 +225,9 @@ def validity_of(certificate: bytes) -> tuple[float, str]:
 
 
 def why_ended(key_id: str, certificates: Sequence[bytes]) -> str:
-    """Why a commit's OpenPGP (sub)key counts no longer; empty if it still counts."""
+    """Returns why an OpenPGP key or subkey is not accepted (revoked, expired, or not for signing),
+    or "" if it is accepted.
+    """
     if any(key_id in revoked_keys(one) for one in certificates):
         return f"its key {key_id} is revoked"
     if all(expiry_of(one, key_id) <= time.time() for one in certificates):
@@ -235,8 +238,9 @@ def why_ended(key_id: str, certificates: Sequence[bytes]) -> str:
 
 
 def expiry_of(certificate: bytes, key_id: str = "") -> float:
-    """The Unix time at which an OpenPGP (sub)key expires, or infinity. Without `key_id`, it is
-    the time at which the last key that may sign expires."""
+    """Returns the Unix time at which an OpenPGP (sub)key expires, or infinity. Without `key_id`, it
+    is the time at which the last key that may sign expires.
+    """
     primary, ends = _expiries(certificate)
     return min(primary, max((ends[one] for one in ends if key_id in ("", one)), default=math.inf))
 
@@ -286,7 +290,7 @@ def _self_signatures(certificate: bytes) -> list[tuple[Any, str | None, Any]]:
 
 
 def public_key_of(private_key: bytes) -> str:
-    """The public key as gpg or ssh-keygen exports it. Raises ValueError."""
+    """Returns the public key as gpg or ssh-keygen exports it. Raises ValueError."""
     if is_openpgp(private_key):
         try:
             return str(_sequoia().Tsk.from_bytes(private_key).extract_certificate())
@@ -310,7 +314,9 @@ def sign(private_key: bytes, payload: bytes) -> bytes:
 
 
 def signer_of(signature: bytes) -> str:
-    """The id of the key that a signature names; empty unless it is one SSH or OpenPGP signature."""
+    """Returns the id of the key that a signature names; empty unless it is one SSH or OpenPGP
+    signature.
+    """
     if len(signature) > _SIGNATURE_BYTES_MAX or not _ARMOR.fullmatch(signature):
         return ""
     try:
@@ -324,8 +330,9 @@ def signer_of(signature: bytes) -> str:
 
 
 def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) -> bool:
-    """Whether the key that `signer_of` names has signed the payload. An SSH signature holds its
-    key. An OpenPGP key must be in a certificate that lets it sign now."""
+    """Returns whether the key that `signer_of` names has signed the payload. An SSH signature holds
+    its key. An OpenPGP key must be in a certificate that lets it sign now.
+    """
     try:
         if signature.startswith(b"-----BEGIN PGP"):
             return any(_verifies_openpgp(payload, signature, one) for one in certificates)
@@ -360,7 +367,9 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
 
 
 def unsupported_form(signature: bytes) -> str:
-    """Why no key can make this signature good, or empty. `signer_of` must have accepted it."""
+    """Returns why a signature is refused whatever its key, such as for text mode, or "".
+    `signer_of` must have accepted it.
+    """
     if not signature.startswith(b"-----BEGIN PGP"):
         is_certified = b"-cert-v01@openssh.com" in _ssh_key_in(signature)[:64]
         return "it is signed with an SSH certificate, not a plain key" if is_certified else ""

@@ -1,4 +1,5 @@
-"""Commits of a pack in a form that walks can read quickly: tree, parents, date, generation.
+"""A commit graph for each pack, like git's commit-graph: each commit's tree, parents, date and
+generation number.
 
 Owns the content of the derived file `objects/info/quorepo-<digest of the pack>.commits`
 (`derived.py`). It is never asked whether an object exists: it belongs to one pack, by digest, and
@@ -102,14 +103,16 @@ class CommitGraph:
         return commits.oids() if isinstance(commits, _MappedCommits) else sorted(commits)
 
     def parent_count(self) -> int:
-        """Parents of all commits together, wherever they lie."""
+        """Returns the total number of parents of all commits in the graph, including parents in
+        other packs.
+        """
         commits = self._commits
         if isinstance(commits, _MappedCommits):
             return commits.parent_count
         return sum([len(commit.parents) for commit in commits.values()])
 
     def oid_at(self, position: int) -> bytes:
-        """The commit at a place among `oids`."""
+        """Returns the commit id at this index of the sorted `oids`."""
         commits = self._commits
         if isinstance(commits, _MappedCommits):
             return commits._id_at(position)
@@ -118,7 +121,7 @@ class CommitGraph:
         return self._sorted[position]
 
     def position(self, oid: bytes) -> int | None:
-        """The place of a commit among `oids`; None when it is not here."""
+        """Returns a commit's index in the sorted `oids`, or None if the graph lacks it."""
         commits = self._commits
         if isinstance(commits, _MappedCommits):
             return commits.find(oid)
@@ -211,8 +214,9 @@ def commit_graphs(objects: PackSet) -> list[CommitGraph]:
 
 
 def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
-    """Makes the graphs of the packs that `objects` has behind those of `stored`. It writes no files
-    for them, because they belong to no repository yet."""
+    """Builds in memory the commit graphs of the packs that `objects` has in addition to those of
+    `stored`. It writes no files for them, because they belong to no repository yet.
+    """
     found = {pack: scan_commits(objects, pack) for pack in objects.packs[len(stored.packs) :]}
     _assign_generations(list(found.values()), [graph.get for graph in commit_graphs(stored)])
     _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
@@ -446,7 +450,9 @@ def _assign_generations(
 
 
 def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
-    """The commit `oid` with this content, generation 0. Raises CorruptPack when it is no commit."""
+    """Returns the commit `oid` with this content, generation 0. Raises CorruptPack when it is no
+    commit.
+    """
     width = 2 * hash_bytes
     if not content.startswith(b"tree "):
         raise CorruptPack(f"object {oid.hex()} is not a commit")
@@ -500,7 +506,9 @@ def _is_intact(contents: mmap.mmap, pack: PackFile) -> bool:
 
 
 def encode_closed_graph(digest: bytes, width: int, commits: dict[bytes, Commit]) -> bytes:
-    """The file of a pack that holds all parents of its `commits`; sets their generations."""
+    """Encodes the commit graph file of a pack that contains all parents of its `commits`, and sets
+    their generation numbers.
+    """
     _assign_generations([commits], ())
     return _encode(digest, width, commits)
 

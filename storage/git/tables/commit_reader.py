@@ -98,7 +98,9 @@ class CommitReader:
         return commit
 
     def parents(self, oid: bytes, grafts: Container[bytes]) -> tuple[bytes, ...]:
-        """The parents of a commit; none when it is in `grafts`, where a shallow history ends."""
+        """Returns the parents of a commit; none when it is in `grafts`, where a shallow history
+        ends.
+        """
         return () if oid in grafts else self.get(oid).parents
 
     def roots(self, oids: Iterable[bytes]) -> Roots:
@@ -128,7 +130,7 @@ class CommitReader:
         return found
 
     def tag_target(self, oid: bytes) -> bytes:
-        """The object that a tag object names; it may be a tag again."""
+        """Returns the object that a tag object names; it may be a tag again."""
         target = self._cache.tags.get(oid)
         if target is None:
             target = self._read_tag(oid)
@@ -162,5 +164,5 @@ class CommitReader:
 
 
 def existing(objects: PackSet, oids: Iterable[bytes]) -> list[bytes]:
-    """Those of `oids` that the repository holds, in their order, each once."""
+    """Returns those of `oids` that the repository holds, in their order, each once."""
     return [oid for oid in dict.fromkeys(oids) if oid in objects]

@@ -39,7 +39,7 @@ _MODE = 0o666  # the umask decides
 
 
 def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:
-    """The file of this kind, mapped; None when there is none."""
+    """Returns an mmap of the pack's derived file of this kind, or None if there is none."""
     return map_derived(_path(pack, kind))
 
 
@@ -70,7 +70,7 @@ def read_verified(
 
 
 def has_derived(pack: PackFile, kind: str) -> bool:
-    """Whether there is a file of this kind; it may be damaged."""
+    """Returns whether there is a file of this kind; it may be damaged."""
     return _path(pack, kind).exists()
 
 
@@ -91,7 +91,9 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
 
 
 def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:
-    """Links the tables that a pack lacks to those of another repository, which may be deleted."""
+    """Hard-links the derived files that a pack lacks from another repository with the same pack;
+    that repository may be a deleted one.
+    """
     for paths in (layout.pack_paths, layout.deleted_pack_paths):
         other = paths(holder_id, pack.digest)[0]
         for kind in (ROOTS_KIND, COMMITS_KIND, ENTRIES_KIND, CHANGES_KIND):

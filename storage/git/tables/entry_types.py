@@ -20,8 +20,9 @@ _types: WeakKeyDictionary[SharedPack, bytes] = WeakKeyDictionary()
 
 
 def entry_types(objects: PackSet, pack: PackFile) -> bytes:
-    """Types (1-4) of the entries of a pack of `objects`, in the order of the file. A delta is what
-    its base is."""
+    """Returns the object types (1-4) of the entries of a pack of `objects`, in order of offset. A
+    delta is what its base is.
+    """
     types = _types.get(pack.shared)
     if types is None:
         stored = pack.entry_table().types

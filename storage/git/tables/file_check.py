@@ -1,6 +1,6 @@
 """Compares a stored file with its checksum, in steps, and starts the repair if they differ.
 
-It reads through the page cache, as clients' requests do. Must not know when a file is checked.
+It reads through the page cache, as clients' requests do.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class StoredFile(NamedTuple):
 
 
 class FileCheck:
-    """One pass over a file. It keeps no descriptor between its steps."""
+    """Verifies one file's checksum incrementally. It keeps no descriptor between its steps."""
 
     def __init__(self, layout: GroupLayout, file: StoredFile) -> None:
         self.is_done = False

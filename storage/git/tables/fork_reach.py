@@ -1,8 +1,8 @@
-"""Finds which objects the refs of a fork reach, or once reached.
+"""Finds which objects are or were reachable from the refs of a fork.
 
 A fork shares its source's packs, and these also hold objects that no ref of the fork ever reached.
-Owns the walk that tells the two apart. Between two prunes the reached objects only become more, so
-one walk serves all revisions. Must not know where the values of refs come from.
+The walk in this module tells the two apart. Between two prunes the set of reached objects only
+grows, so one walk serves all revisions.
 """
 
 from __future__ import annotations
@@ -82,8 +82,9 @@ class ReachabilityWalk:
     def has(
         self, reader: CommitReader, oid: bytes, spend: Callable[[], None] = lambda: None
     ) -> bool:
-        """Whether the stored object `oid` is reached. Only a tree or a blob makes the walk read
-        trees. `spend` is called before each step; if it raises, the next query continues there.
+        """Returns whether the stored object `oid` is reached. Only a tree or a blob makes the walk
+        read trees. `spend` is called before each step; if it raises, the next query continues
+        there.
         """
         if oid in self.found:
             return True
@@ -197,7 +198,9 @@ _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_
 
 
 def walk_of_worker(context: JobContext, values: RefValues) -> ReachabilityWalk:
-    """Returns the walk from `values`, as far as this worker's earlier jobs have taken it."""
+    """Returns this worker's cached reachability walk for the repository, with the ref targets in
+    `values` added.
+    """
     key = (context.repository.key, values.epoch)
     reach = _walks.pop(key, None) or ReachabilityWalk()
     trim(_walks, _OBJECTS_CACHED_MAX, ReachabilityWalk.size)

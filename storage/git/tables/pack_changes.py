@@ -1,4 +1,5 @@
-"""A table of the objects that each commit of a pack changed, by the numbers of their entries.
+"""A precomputed table, one per pack, of the trees and blobs that each commit changed; it saves
+fetches, logs and blame from reading trees.
 
 Owns the derived file `objects/info/quorepo-<digest of the pack>.changes4` (`derived.py`): for each
 commit its own entry and those of the trees and files that none of its parents has at the same path,
@@ -79,7 +80,7 @@ def path_hash(path: bytes) -> int:
 
 
 def runs_of(marks: bytearray, low: int = 0) -> Iterator[tuple[int, int]]:
-    """Yields the start and the stop of each run of ones, from index `low` on."""
+    """Yields (start, stop) for each run of 1 bytes in `marks`, from index `low` on."""
     find = marks.find
     while (start := find(1, low)) >= 0:
         if (low := find(0, start)) < 0:
@@ -124,16 +125,20 @@ class PackChanges:
         self.is_closed = bytes(self._complete).count(0) == 0 and inside == graph.parent_count()
 
     def rank(self, oid: bytes) -> int | None:
-        """The rank of a commit of the pack."""
+        """Returns a commit's rank, its index in an order with parents first; None if it is not in
+        the pack.
+        """
         position = self.graph.position(oid)
         return None if position is None else self.ranks[position]
 
     def ranked(self, oids: Iterable[bytes]) -> dict[int, bytes]:
-        """Returns those of these commits that are in the pack, by rank."""
+        """Returns those of these commits that are in the pack, keyed by their topological index
+        (`rank`).
+        """
         return {self.ranks[at]: oid for oid, at in self.graph.positions(set(oids)).items()}
 
     def is_complete(self, rank: int) -> bool:
-        """Whether all that the commit changed is in the pack."""
+        """Returns whether the pack contains all objects that the commit changed."""
         return bool(self._complete[rank])
 
     def changed(self, ranks: Iterable[int]) -> dict[int, int]:
@@ -151,7 +156,9 @@ class PackChanges:
         return found
 
     def ancestors(self, ranks: Sequence[int]) -> bytearray:
-        """Returns a byte for each rank: 1 for these commits and what they reach inside the pack."""
+        """Returns one flag byte for each commit of the pack, by rank: 1 for these commits and their
+        ancestors.
+        """
         if not ranks:
             return bytearray(self.commit_count)
         # Most of the walk is the same for all fetches, so it is kept for a few commits far apart.
@@ -179,7 +186,9 @@ class PackChanges:
         return marks
 
     def descendants(self, rank: int, high: int) -> bytearray:
-        """Returns a byte for each rank: 1 for a commit and, up to `high`, those that reach it."""
+        """Returns one flag byte for each commit of the pack, by rank: 1 for this commit and its
+        descendants up to the rank `high`.
+        """
         marks = bytearray(self.commit_count)
         marks[rank] = 1
         merges = self._extras
@@ -191,13 +200,16 @@ class PackChanges:
         return marks
 
     def not_brought_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
-        """Filters entries that `changed` has returned: keeps those whose `first` is not marked."""
+        """Returns those of the entries `numbers` whose introducing commit (`first`) is not flagged
+        in `marks`. The entries must come from `changed`.
+        """
         first = self._first
         return [number for number in numbers if not marks[first[number]]]
 
     def entries_of(self, marks: bytearray, low: int = 0) -> Iterator[int]:
-        """Yields the entries of the marked commits from rank `low` on, and all that they changed.
-        An entry may come more than once."""
+        """Yields the entry numbers of the commits flagged in `marks`, from rank `low` on, and of
+        all objects that they changed. An entry may come more than once.
+        """
         entries, starts = self._entries, self._starts
         return chain.from_iterable(entries[starts[a] : starts[b]] for a, b in runs_of(marks, low))
 
@@ -207,13 +219,16 @@ class PackChanges:
         return bisect_left(self.offsets, offset)
 
     def may_change(self, rank: int, hashes: frozenset[int]) -> bool:
-        """Whether the commit may differ from its first parent at the paths with these hashes."""
+        """Returns whether the commit may differ from its first parent at the paths with these
+        hashes.
+        """
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
     def last_with(self, hashes: Set[int], low: int, high: int) -> int:
-        """Returns the highest rank from `low` to `high` that may have one of these path hashes, or
-        else `low - 1`. It does not look for ANY_PATH."""
+        """Returns the last commit between the ranks `low` and `high` that may change a path with
+        one of these hashes, or else `low - 1`. It does not look for ANY_PATH.
+        """
         starts = self._path_starts
         start, end = starts[low], starts[high + 1]
         if len(hashes) > SEARCHED_HASHES_MAX:
@@ -242,7 +257,8 @@ class PackChanges:
         return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
 
     def ranks_with(self, value: int) -> Iterator[int]:
-        """Yields the ranks of the commits that have this path hash, which may be ANY_PATH."""
+        """Yields the ranks of the commits that change a path with this hash, which
+        may be ANY_PATH."""
         for place in self._places(value, self._hashes, 0, len(self._paths)):
             yield bisect_right(self._path_starts, place) - 1
 
@@ -260,15 +276,18 @@ class PackChanges:
                 yield bisect_right(starts, item) - 1
 
     def is_brought_once(self, number: int, rank: int) -> bool:
-        """Whether, up to `rank` of a closed pack, only the commit `first` introduced an entry."""
+        """Returns whether exactly one commit up to `rank` introduced this entry. The pack must be
+        closed.
+        """
         start = self._completeness + self._first[number] + 1
         if self._contents.find(bytes([COMPLETE]), start, self._completeness + rank + 1) >= 0:
             return False  # that commit may have introduced it in a tree that was not compared
         return len(list(islice(self.brought_by(number, rank), 2))) == 1
 
     def line_above(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
-        """Follows only parents while they are above the rank `floor`, and stops at a merge.
-        Returns the last rank, and the number of commits from `rank` to there."""
+        """Follows a linear run of commits back from `rank`, while their ranks are above `floor`,
+        and stops at a merge. Returns the last rank, and the number of commits from `rank` to there.
+        """
         parents, merges = self._parents, self._extras
         for length in range(1, length_max):
             parent = parents[rank]
@@ -282,7 +301,7 @@ class PackChanges:
         return array("I", self._parents.tobytes())
 
     def parents(self, rank: int) -> list[int]:
-        """The ranks of all parents that are in the pack."""
+        """Returns the ranks of all parents that are in the pack."""
         first = self._parents[rank]
         return [] if first == NOTHING else [first, *self._extras.get(rank, ())]
 
@@ -291,7 +310,8 @@ class PackChanges:
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:
-        """Returns the entry number of what a commit replaced with the entry `number`.
+        """Returns the entry number of the previous version of the object `number`, which the commit
+        `rank` replaced.
 
         NOTHING if it replaced nothing, or if the table cannot tell. An object is listed once, with
         its predecessor at one path, even if the commit has put it or its folder at several paths.
@@ -330,7 +350,7 @@ def loaded_changes(pack: PackFile) -> PackChanges | None:
 
 
 def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
-    """The table of a pack of `objects`; None until its file exists."""
+    """Returns the table of a pack of `objects`; None until its file exists."""
     changes = _changes.get(pack)
     if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
         if not has_derived(pack, CHANGES_KIND):
@@ -348,7 +368,9 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
 def closed_pack_with(
     objects: PackSet, commits: Iterable[bytes]
 ) -> tuple[PackFile, PackChanges] | None:
-    """Returns the largest pack and its table, if it has these commits and all their ancestors."""
+    """Returns the largest pack and its table of changes, if that pack has these commits and all
+    their ancestors.
+    """
     pack = max(objects.packs, key=lambda pack: pack.object_count, default=None)
     if pack is None or any(pack.find(oid) is None for oid in commits):
         return None

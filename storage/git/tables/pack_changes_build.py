@@ -1,8 +1,7 @@
-"""Making the table of what every commit of a pack changed (`pack_changes.py`).
+"""Builds the table of the objects that each commit of a pack changed (`pack_changes.py`).
 
 Owns the comparison of each commit's trees with those of all its parents, wherever they lie. It
-reads every tree of the pack once, about 50 µs each, so it belongs into a background job. Must not
-know when that is run.
+reads every tree of the pack once, about 50 µs each, so it belongs into a background job.
 """
 
 from __future__ import annotations

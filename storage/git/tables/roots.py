@@ -1,4 +1,5 @@
-"""Finds and caches the roots of a pack (`pack_roots.py`).
+"""Finds and caches a pack's roots: the objects that no other object in it refers to
+(`pack_roots.py`).
 
 They are kept in the derived file `objects/info/quorepo-<digest of the pack>.roots` (`derived.py`).
 The push that brings the pack writes it, and it is made again if it is missing or damaged.
@@ -29,12 +30,13 @@ _roots: WeakKeyDictionary[PackFile, PackRoots] = WeakKeyDictionary()
 
 
 def has_roots(pack: PackFile) -> bool:
-    """Whether a pack's roots are cached or stored, and need no computing."""
+    """Returns whether a pack's roots are cached or stored, and need no computing."""
     return pack in _roots or has_derived(pack, ROOTS_KIND)
 
 
 def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
-    """The roots of a pack of `objects`, read from its file or computed from all its trees."""
+    """Returns the roots of a pack of `objects`, read from its file or computed from
+    all its trees."""
     roots = _roots.get(pack)
     if roots is not None:
         return roots
@@ -54,7 +56,9 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
 
 
 def merged_roots(packs: PackSet) -> PackRoots:
-    """The roots of the pack that merges these packs. A large closed pack is not read again."""
+    """Computes the roots of the pack that results from merging these packs. A large closed pack is
+    not read again.
+    """
     largest = max(packs.packs, key=lambda pack: pack.object_count)
     known = pack_roots(packs, largest)
     roots = dict.fromkeys(known.commits, COMMIT) | dict.fromkeys(known.tags, TAG)

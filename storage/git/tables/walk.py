@@ -1,4 +1,5 @@
-"""Walks over commits: what wants reach and haves do not, and whether a common commit is reached.
+"""Commit walks for fetch negotiation: the commits between wants and haves, and whether every want
+reaches a common commit.
 
 All walks are iterative and ordered by generation (`commit_graph.py`), highest first: no commit
 comes before a descendant of it that the walk reaches, however clocks were set. `grafts` are
@@ -40,7 +41,7 @@ def commits_between(
     tick: Tick | None = None,
     step: Callable[[], None] | None = None,
 ) -> CommitRange:
-    """The commits that `wants` reach and `haves` do not.
+    """Returns the commits that `wants` reach and `haves` do not.
 
     `tick` gets the number found so far. `step` is called for every commit that the walk passes.
     """
@@ -83,7 +84,7 @@ def ancestors(
     grafts: Container[bytes] = frozenset(),
     seen: set[bytes] | None = None,
 ) -> Iterator[bytes]:
-    """`tips` and all they reach, newest first. `seen` may hold commits not to be walked."""
+    """Yields `tips` and all their ancestors, newest first. Commits in `seen` are not walked."""
     visited = set() if seen is None else seen
     queue: list[tuple[int, bytes]] = []
     pending: Sequence[bytes] = list(tips)
@@ -106,7 +107,7 @@ def wants_reach_common(
     grafts: Container[bytes] = frozenset(),
     visits_max: int = 100_000,
 ) -> bool:
-    """Whether every want reaches a common commit, so that more haves would gain nothing.
+    """Returns whether every want reaches a common commit, so that more haves would gain nothing.
 
     git's `ok_to_give_up`: a parent of a common commit is common too, and nothing older than the
     oldest common commit is looked at. False when that takes more than `visits_max` visits: the
