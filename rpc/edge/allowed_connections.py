@@ -3,7 +3,7 @@
 Owns which addresses these are. A name is resolved once for each connection, all its addresses are
 checked, and the connection goes to a checked address, so a DNS answer that changes in between has
 no effect. Redirects connect in the same way, and a proxy is given the checked address in place of
-the name. Must not know git.
+the name.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ def is_public(text: str) -> bool:
 
 
 def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
-    """What `getaddrinfo` finds for a host. Blocks. Raises AddressRefused, OSError."""
+    """Resolves a host with `getaddrinfo`, and refuses non-public addresses unless `allow_private`
+    is set. Blocks. Raises AddressRefused, OSError.
+    """
     with waiting_for(DNS):
         found = resolve(host, port)
     if not allow_private:
@@ -68,7 +70,7 @@ def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
 
 
 def proxy_for(host: str, port: int, proxy_url: str) -> str:
-    """The proxy's URL; empty if there is none, or if `NO_PROXY` exempts the host."""
+    """Returns the proxy's URL; empty if there is none, or if `NO_PROXY` exempts the host."""
     listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
     entries = [each.strip() for each in listed.lower().split(",")]
     ends = tuple(f".{name}" for each in entries if (name := each.lstrip("*.")))
@@ -77,7 +79,8 @@ def proxy_for(host: str, port: int, proxy_url: str) -> str:
 
 
 def allowed_targets(host: str, port: int, allow_private: bool, proxy_url: str) -> list[str]:
-    """Each HOST:PORT to try, directly or through the proxy. Blocks. Raises as `allowed_addresses`.
+    """Returns each HOST:PORT to try, directly or through the proxy. Blocks. Raises as
+    `allowed_addresses`.
 
     A proxy's DNS may answer differently, so it gets the name only if every address is allowed.
     """
@@ -205,8 +208,8 @@ def pool_manager(
     ca_file: Path | None,
     proxy_url: str = "",
 ) -> urllib3.PoolManager:
-    """A manager whose connections, those after redirects too, go to allowed addresses only; it
-    takes no proxy from the environment. Failures are not repeated.
+    """Returns a urllib3 pool manager that connects only to allowed addresses, also after redirects.
+    It takes no proxy from the environment, and does not retry failures.
     """
     manager = urllib3.PoolManager(
         num_pools=4,

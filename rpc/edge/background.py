@@ -1,8 +1,7 @@
 """The runner of the edge's background jobs.
 
 A part declares a `BackgroundJob`, and has no loop of its own. The runner repeats the job's step,
-backs off after a failure, logs each cause once, and stops the jobs in order. Must not know what a
-step does.
+backs off after a failure, logs each cause once, and stops the jobs in order.
 """
 
 from __future__ import annotations
@@ -52,7 +51,9 @@ class NeedsOperator(QuorepoError):
 
 
 class DeletionPaused(Rejected):
-    """Raised for a request that would delete by a retention while `is_deletion_paused`."""
+    """Raised for a request that would delete data whose retention has expired, while time-based
+    deletion is paused after a clock jump.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -99,7 +100,8 @@ class BackgroundJob:
 
     @contextlib.contextmanager
     def tolerating_waits(self) -> Iterator[None]:
-        """Logs and suppresses a fault of the cluster, as the runner would after a step.
+        """Logs and suppresses a temporary cluster error inside the `with` block, as the runner
+        would after a step.
 
         It serves a step that lasts for long, and would lose its progress by ending.
         """
@@ -158,7 +160,9 @@ async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:
-    """Waits for one interval, and then for as long as the number of changes is `idle_since`."""
+    """Sleeps for one interval, and then for further intervals until the change counter differs from
+    `idle_since`.
+    """
     await next_tick(interval_s)
     while changes is not None and changes.number == idle_since:
         await next_tick(interval_s)
@@ -189,7 +193,9 @@ class JobRunner:
             yield
 
     def begin_stop(self) -> None:
-        """Cancels the jobs that stop first. The end of `running` waits for them."""
+        """Begins the shutdown by cancelling the jobs that have `stops_first` set. The end of
+        `running` waits for them.
+        """
         for job in [job for job in self._tasks if job.stops_first]:
             self._tasks.pop(job).cancel()
 

@@ -1,7 +1,7 @@
 """Reloads `[git.fsck]` when the configuration file of a running node changes.
 
 Owns noticing the change, and reporting what needs a restart. An invalid file is reported once, and
-the previous settings stay. Must not know what the settings mean.
+the previous settings stay.
 
 Everything else stays as it was at the start, because parts of it are remembered in many places:
 half of a change would be in force.
@@ -39,7 +39,7 @@ class FsckRules:
         self.digest = value_digest(git.fsck)
 
     def policy(self, path: str) -> FsckPolicy:
-        """How strictly the new objects of a repository are checked."""
+        """Returns how strictly the new objects of a repository are checked."""
         return self._git.fsck_policy(path)
 
     def take(self, git: GitSection) -> bool:

@@ -15,7 +15,9 @@ from quorepo.rpc.config.config_types import split_address
 
 
 class CheckedTargets(AbstractResolver):
-    """A resolver that gives aiohttp the checked addresses, and never queries DNS."""
+    """An aiohttp resolver that returns a fixed list of already validated addresses, and never
+    queries DNS.
+    """
 
     def __init__(self, targets: list[str]) -> None:
         self._targets = targets
@@ -30,7 +32,9 @@ class CheckedTargets(AbstractResolver):
 
 
 class ConfiguredHosts(AbstractResolver):
-    """A resolver for the configuration's few hosts, which keeps the last answers for an outage."""
+    """An aiohttp resolver for the few hosts in the configuration, which reuses the last answers
+    during a DNS outage.
+    """
 
     def __init__(self) -> None:
         self._resolver = Resolver()

@@ -1,4 +1,6 @@
-"""Sizes the in-memory caches of one process, and empties them after an erasure."""
+"""Sizes the in-memory caches of one process, and clears them when repository data is permanently
+erased.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ class MemoryCaches:
         self._clears: list[Callable[[], None]] = []
 
     def limit(self, in_edge: int) -> int:
-        """Returns this process's limit for a cache, in the unit of `in_edge`."""
+        """Scales a cache's size limit in the edge, `in_edge`, to this process's fraction of it."""
         return int(in_edge * self._fraction)
 
     def on_erasure(self, clear: Callable[[], None]) -> None:

@@ -24,7 +24,7 @@ _LATENCY_BUCKETS = (
 
 
 class Figure(NamedTuple):
-    """One sample of a metric, as a front reports it."""
+    """One sample of a Prometheus metric, as a front process reports it to the edge."""
 
     family: str
     name: str
@@ -34,7 +34,7 @@ class Figure(NamedTuple):
 
 
 def summed(figures: Iterable[Figure]) -> list[Figure]:
-    """Adds up the figures of each series."""
+    """Adds up the samples that belong to the same time series."""
     sums: dict[Figure, float] = {}
     for figure in figures:
         series = figure._replace(value=0.0)
@@ -550,7 +550,9 @@ class EdgeMetrics:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
     def figures(self) -> list[Figure]:
-        """Returns what a front adds to the node's metrics. Other gauges describe the edge."""
+        """Returns the samples that a front process contributes to the node's metrics. Other gauges
+        describe the edge.
+        """
         counts = [one for one in self.registry.collect() if one.type != "gauge"]
         return [
             figure

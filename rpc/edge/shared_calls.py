@@ -1,7 +1,7 @@
 """Lets simultaneous requests for the same thing share one call.
 
 The call runs in its own task, so a client that leaves does not fail the others. It is cancelled
-when its last waiter has left. Must not know what is called.
+when its last waiter has left.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Callers that have the same query at the same time share one call.
+"""Batches concurrent callers of the same query, such as a Raft read index, into rounds of one call
+each.
 
-An answer is valid only for callers that arrived before the query was made: a read index covers
-what was acknowledged until then. So all callers that arrive during a round share the next round.
-Under load an answer costs a share of a call, and a lone caller pays nothing extra. Must not know
-what is asked.
+An answer is valid only for callers that arrived before the query was made: a read index covers what
+was acknowledged until then. So all callers that arrive during a round share the next round. Under
+load an answer costs a share of a call, and a lone caller pays nothing extra.
 """
 
 from __future__ import annotations

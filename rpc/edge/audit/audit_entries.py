@@ -65,7 +65,7 @@ class Query(NamedTuple):
     token_id: str = ""
 
     def wants(self, entry: Entry, repository_id: str) -> bool:
-        """Whether an entry about the repository with this id matches all filters."""
+        """Returns whether an entry about the repository with this id matches all filters."""
         return (
             self.token_id in ("", entry.token_id)
             and self.wants_user(entry.user)
@@ -73,11 +73,11 @@ class Query(NamedTuple):
         )
 
     def wants_user(self, user: str) -> bool:
-        """Whether the filter matches this user. A filter NAME also matches NAME:sub."""
+        """Returns whether the filter matches this user. A filter NAME also matches NAME:sub."""
         return self.user in ("", user or ANYONE) or user.startswith(f"{self.user}:")
 
     def wants_repository(self, path: str, repository_id: str) -> bool:
-        """Whether an entry with this path and id lies in the path that was asked for."""
+        """Returns whether an entry with this path and id lies in the path that was asked for."""
         if self.path.endswith("/"):
             return self.path == "/" or path.startswith(self.path)
         return path == self.path or "" != repository_id == self.repository_id

@@ -1,6 +1,6 @@
 """Records requests in this node's audit trail, and decides what counts as a read or a refusal.
 
-It never sees a credential, a push option or a URL. Must not know any protocol.
+It never sees a credential, a push option or a URL.
 """
 
 from __future__ import annotations
@@ -88,7 +88,9 @@ class AuditedRequest(RequestContext):
             raise after_proposal(exception[0]) from exception[0]
 
     def about_to_propose(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
-        """Also puts the id of the caller's token into the command, for the history."""
+        """Extends the base method: adds the id of the caller's token to the command, so that the
+        history records it.
+        """
         identity = self.identity
         # A change of the members has no level, must not get one, and is not in the history.
         names_token = identity.token_id and command.actor == identity.user and command.level

@@ -1,6 +1,6 @@
 """This node's audit trail of reads and refusals: counted in memory, and written by a thread.
 
-A request never waits for the disk, and never fails because of it. Must not know any protocol.
+A request never waits for the disk, and never fails because of it.
 """
 
 from __future__ import annotations
@@ -112,7 +112,9 @@ class Trail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Gives `forward` each request with its tally's name, because only the edge writes."""
+        """Forwards each counted request, with its counter's name, to `forward`; front processes do
+        this because only the edge writes the audit files.
+        """
         for name, tally in self.tallies.items():
             tally.forward = functools.partial(forward, name)
 

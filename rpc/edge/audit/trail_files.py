@@ -2,8 +2,7 @@
 
 Each file is in order of time, so a reader finds its start by bisection. A line *begins* with its
 newline: a line that a crash or a full disk tore never swallows the next. Its last member is the
-CRC-32 of the bytes before, except in lines of releases before 0.12.0. Nothing is synced. Must not
-know what an entry means.
+CRC-32 of the bytes before, except in lines of releases before 0.12.0. Nothing is synced.
 """
 
 from __future__ import annotations
@@ -33,7 +32,9 @@ _decode = msgspec.json.Decoder(Entry).decode
 
 
 class FileScan(NamedTuple):
-    """A page of one set of files."""
+    """One page of entries from a set of audit files, with the files that could not be read
+    completely.
+    """
 
     page: Scan
     oldest_ms: int | None  # the time of the oldest entry that is kept

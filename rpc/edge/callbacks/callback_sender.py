@@ -1,7 +1,7 @@
 """Sends signed HTTP requests to callbacks, with limits on the time and on the answer's size.
 
 The answer is not trusted, and an error never quotes it: the URL may name a server that its admin
-cannot read. Must not know what is asked.
+cannot read.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class Preview:
 
     @contextlib.contextmanager
     def token(self, actor: str) -> Iterator[str]:
-        """A token that reads this preview on this node until the block ends."""
+        """Provides a token that can read this preview on this node until the `with` block ends."""
         token = f"{TOKEN_PREFIX}preview_{secrets.token_hex(24)}"
         reader, readers = PreviewReader(self, actor), self._previews.readers
         readers[token_digest(token)] = reader
@@ -230,7 +230,7 @@ class PreviewReader:
         return self.now()
 
     async def view(self, path: str) -> RepositoryView:
-        """The preview, if the normalized path is its path."""
+        """Returns the preview, if the normalized path is its path."""
         self.now()
         if path != self.preview.path:
             raise RepositoryNotFound(path)

@@ -49,22 +49,24 @@ class Callback:
         )
 
     def path(self, repository: str) -> str:
-        """The scope as people name it, given the path of a repository that it covers."""
+        """Returns the callback's scope as a path: its folder, or else the given path of the
+        `repository` that it covers.
+        """
         return self.scope if self.scope.endswith("/") else repository
 
 
 def record_of(callback: callback_pb2.Callback, secret: str, owner: bytes = b"") -> bytes:
-    """The record of a callback for the directory."""
+    """Returns the record of a callback for the directory."""
     return StoredCallback(callback=callback, secret=secret, owner=owner).SerializeToString()
 
 
 def callbacks_on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback]:
-    """The callbacks on exactly these scopes, in their order."""
+    """Returns the callbacks on exactly these scopes, in their order."""
     return directory.remembered(_on, directory, scopes) if directory.is_in_use else []
 
 
 def authenticating(directory: Directory) -> list[Callback]:
-    """All callbacks that decide on unknown callers, the longest path first."""
+    """Returns all callbacks that decide on unknown callers, the longest path first."""
     return directory.remembered(_authenticating, directory)
 
 

@@ -49,8 +49,8 @@ class Callbacks:
         self._git = git
 
     async def refusal_by(self, callbacks: Sequence[Callback], pending: PendingRefChange) -> str:
-        """Asks all callbacks at once and closes the preview. Returns the first no; empty: all
-        agree.
+        """Asks all callbacks concurrently, and closes the preview. Returns the first refusal's
+        text, or "" if all approve.
 
         Raises:
             Unavailable: no callback said no, and a callback could not tell.

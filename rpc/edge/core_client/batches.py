@@ -1,8 +1,7 @@
 """Batches an edge's concurrent proposals into one call to the core.
 
 Owns which commands may share a call, and the size of a call. Each command gets its own answer. If a
-call breaks, every proposer in it gets the error, as if it had called alone. Must not know what a
-proposer concludes from that.
+call breaks, every proposer in it gets the error, as if it had called alone.
 """
 
 from __future__ import annotations
@@ -22,7 +21,9 @@ _Waiting = tuple[core_pb2.ProposeRequest, float, _Answer]
 
 
 def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAddition]:
-    """Returns the packs that are not inline. A majority needs them before the proposal."""
+    """Returns the packs that are too large to be inline in the log entry, and are replicated
+    separately. A majority needs them before the proposal.
+    """
     return [pack for pack in packs if pack.encoding != log_pb2.PACK_ENCODING_INLINE]
 
 
@@ -36,8 +37,10 @@ class ProposalBatches:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def may_share(self, command: log_pb2.Command, size_bytes: int) -> bool:
-        """Whether a command is small and waits only for the log. A command with separate packs may
-        wait for them, and would delay the other answers."""
+        """Returns whether a command may be batched with others: it is a small transaction that
+        waits for nothing but the log. A command with separate packs may wait for them, and would
+        delay the other answers.
+        """
         return (
             command.WhichOneof("kind") == "transaction"
             and not beside_the_log(command.transaction.packs_added)
@@ -47,7 +50,8 @@ class ProposalBatches:
     async def propose(
         self, request: core_pb2.ProposeRequest, timeout_s: float
     ) -> core_pb2.ProposeResponse:
-        """Sends a command that `may_share` a call, and returns its answer.
+        """Proposes a command as part of a batch, and returns its response. `may_share` must have
+        accepted the command.
 
         Raises:
             InvalidArgument: it must not get into a log.

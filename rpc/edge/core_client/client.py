@@ -1,11 +1,11 @@
 """The edge's client for the core process: proposals, read index, replication, status and metrics.
 
-Owns the retries over the private socket and what a caller may conclude from a failure. Must not
-know HTTP, git or what a command means; of Raft only that a command is ordered once per request id.
+It retries calls over the private socket, and decides what a caller may conclude from a failure. It
+relies on Raft ordering a command once per request id.
 
 A verdict "not applied" speaks for one attempt only (cluster/DESIGN.md, invariant 8): when an
-earlier attempt of the same call broke midway, the call ends with a result or with
-`OutcomeUnknown`, never with "not applied".
+earlier attempt of the same call broke midway, the call ends with a result or with `OutcomeUnknown`,
+never with "not applied".
 """
 
 from __future__ import annotations
@@ -101,23 +101,29 @@ class Core(Protocol):
         """Copies LFS files to a majority; see `CoreClient.replicate_lfs`."""
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
-        """Begins or joins a load, and tells how far it is; see core.proto."""
+        """Starts or joins the download of a repository's packs or LFS files from cold storage, and
+        reports its progress; see core.proto.
+        """
 
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
     ) -> core_pb2.RenewLeasesResponse:
-        """Extends leases; see core.proto."""
+        """Extends the leases that keep repositories in use from being evicted; see core.proto."""
 
     async def evict(
         self, request: core_pb2.CoreEvictRequest, timeout_s: float
     ) -> core_pb2.CoreEvictResponse:
-        """Frees a repository's stored files on this node; see core.proto."""
+        """Deletes this node's copies of a repository's files that are in cold storage; see
+        core.proto.
+        """
 
     async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
-        """Writes a tier's id into the empty store; see core.proto."""
+        """Claims an empty cold storage location for this cluster, by writing a tier id into it; see
+        core.proto.
+        """
 
     async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
-        """Stores the next files of a repository; see core.proto."""
+        """Uploads the next batch of a repository's files to cold storage; see core.proto."""
 
     async def status(
         self,
@@ -130,12 +136,12 @@ class Core(Protocol):
         """Returns the status of the core and of every group; see `CoreClient.status`."""
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
-        """Tells the core which users this edge lets in."""
+        """Tells the core which users this edge accepts, for the node's status."""
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
     ) -> core_pb2.CoreJoinTokenResponse:
-        """A token with which one node may join; see `CoreClient.create_join_token`."""
+        """Returns a token with which one node may join; see `CoreClient.create_join_token`."""
 
     async def identify_node(
         self, node: str, peer_address: str, timeout_s: float
@@ -148,10 +154,10 @@ class Core(Protocol):
     async def transfer_leader(
         self, group: int, to_node: str, timeout_s: float
     ) -> core_pb2.CoreTransferResponse:
-        """Hands a leadership over; see `CoreClient.transfer_leader`."""
+        """Transfers a group's Raft leadership; see `CoreClient.transfer_leader`."""
 
     async def metrics(self, timeout_s: float = 2.0) -> bytes:
-        """Prometheus text of the core process."""
+        """Returns the core process's metrics in Prometheus' text format."""
 
 
 class CoreClient:
@@ -253,7 +259,8 @@ class CoreClient:
     async def read_index(
         self, groups: Sequence[int], timeout_s: float, partial: bool = False
     ) -> Mapping[int, Position]:
-        """Confirms with the leaders how far this node has to be, and waits until it is.
+        """Gets a read index from each group's leader, and waits until this node has applied the log
+        up to it.
 
         With `partial`, it does not wait for entries that the storage group's log lacks.
 
@@ -348,7 +355,9 @@ class CoreClient:
             raise _not_applied(response.refusal)
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
-        """Begins or joins a load, and tells how far it is. Raises Unavailable without a core."""
+        """Starts or joins the download of a repository's packs or LFS files from cold storage, and
+        reports its progress. Raises Unavailable without a core.
+        """
 
         async def call(deadline: _Deadline) -> core_pb2.LoadResponse:
             answer: core_pb2.LoadResponse
@@ -363,7 +372,9 @@ class CoreClient:
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
     ) -> core_pb2.RenewLeasesResponse:
-        """Extends leases, and names those that were lost. Raises Unavailable without a core."""
+        """Extends the leases that keep repositories in use from being evicted, and reports those
+        that were lost. Raises Unavailable without a core.
+        """
         return await self._until_answered(
             lambda deadline: self._stub.RenewLeases(request, timeout=deadline.left_s()), timeout_s
         )
@@ -371,20 +382,26 @@ class CoreClient:
     async def evict(
         self, request: core_pb2.CoreEvictRequest, timeout_s: float
     ) -> core_pb2.CoreEvictResponse:
-        """Frees a repository's stored files on this node. Raises Unavailable without a core."""
+        """Deletes this node's copies of a repository's files that are in cold storage. Raises
+        Unavailable without a core.
+        """
         return await self._until_answered(
             lambda deadline: self._stub.Evict(request, timeout=deadline.left_s()), timeout_s
         )
 
     async def claim_tier(self, timeout_s: float) -> log_pb2.EnableTier:
-        """Writes a tier's id into the empty store. Raises Rejected, Unavailable."""
+        """Claims an empty cold storage location for this cluster, by writing a tier id into it.
+        Raises Rejected, Unavailable.
+        """
         request = core_pb2.ClaimTierRequest()
         return await self._until_answered(
             lambda deadline: self._stub.ClaimTier(request, timeout=deadline.left_s()), timeout_s
         )
 
     async def store(self, request: core_pb2.CoreStoreRequest, timeout_s: float) -> log_pb2.Stored:
-        """Stores the next files of a repository. Raises Rejected, Unavailable."""
+        """Uploads the next batch of a repository's files to cold storage. Raises Rejected,
+        Unavailable.
+        """
         return await self._until_answered(
             lambda deadline: self._stub.Store(request, timeout=deadline.left_s()), timeout_s
         )
@@ -419,7 +436,8 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
-        """Tells the core which users this edge lets in. Raises Unavailable."""
+        """Tells the core which users this edge accepts, for the node's
+        status. Raises Unavailable."""
 
         async def call(deadline: _Deadline) -> None:
             await self._calls.call(request, deadline.left_s())
@@ -452,7 +470,7 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def metrics(self, timeout_s: float = 2.0) -> bytes:
-        """Prometheus text of the core process.
+        """Returns the core process's metrics in Prometheus' text format.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -502,8 +520,8 @@ class CoreClient:
     async def transfer_leader(
         self, group: int, to_node: str, timeout_s: float
     ) -> core_pb2.CoreTransferResponse:
-        """Hands a leadership over, through whichever node leads; `problem` says when it did not
-        work.
+        """Transfers a group's Raft leadership, through whichever node leads; `problem` is set if
+        that failed.
 
         Raises:
             Unavailable: no core within `timeout_s`.

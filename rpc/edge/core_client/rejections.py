@@ -94,14 +94,16 @@ class RetentionOver(Rejected):
 
 
 class Overtaken(Rejected):
-    """Raised when another request has written a newer tombstone for the repository.
+    """Raised when another request changed the repository first, by writing a newer tombstone.
 
     The caller must read the repository's state again.
     """
 
 
 class TurnTaken(Rejected):
-    """Raised when another node's large entry came first. The caller must pause and try again."""
+    """Raised when a large log entry is rejected because another node's large entry was applied
+    first. The caller must pause and try again.
+    """
 
 
 class MembersTooOld(Rejected):
@@ -119,7 +121,7 @@ class RepositoryDeleted(NotFound):
 
 
 def foreign_request() -> Rejected:
-    """The answer to a caller that uses the request id of another caller."""
+    """Returns the error for a request id that belongs to another caller's request."""
     return Rejected(
         "the request id is that of another caller's request",
         unchanged=True,
@@ -128,21 +130,25 @@ def foreign_request() -> Rejected:
 
 
 def reused_request() -> Rejected:
-    """The answer to a caller that has used the request id for another request."""
+    """Returns the error for a request id that the caller has already used for
+    a different request."""
     error = Rejected(_REUSED, unchanged=True, next_step="use a new request id for each request")
     error.metadata["request_id_reused"] = "true"
     return error
 
 
 def reuse_refusal(kept: log_pb2.Result, actor: str, request_digest: bytes) -> Rejected | None:
-    """Returns the refusal for a request that is not the one that a stored result answers."""
+    """Returns an error if the result stored under this request id belongs to another caller or to a
+    different request; otherwise None.
+    """
     if is_foreign(kept, actor, request_digest):
         return foreign_request()
     return reused_request() if is_other_request(kept.asker.request_digest, request_digest) else None
 
 
 def check_answer_to(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2.Result:
-    """As `check_result`, and also refuses the stored result of the actor's other request.
+    """Like `check_result`, but also refuses a stored result that belongs to a different request
+    with the same id.
 
     Apply returns that result and changes nothing, so this check needs no level. In a shared
     entry's result, a rejection replaces the member's result.
@@ -156,7 +162,9 @@ def check_answer_to(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2
 
 
 def other_format(path: str, own: ObjectFormat) -> OtherFormat:
-    """Returns the refusal of a write in format `own` that lost the race for the first ref."""
+    """Returns the error for a write in the object format `own`, after a concurrent first write gave
+    the repository the other format.
+    """
     return OtherFormat(
         f"mismatched object format: a concurrent request gave {path!r} another format than "
         f"{own.value}",
@@ -165,7 +173,7 @@ def other_format(path: str, own: ObjectFormat) -> OtherFormat:
 
 
 def check_result(result: log_pb2.Result) -> log_pb2.Result:
-    """Gives a result back, or raises the error that its rejection stands for.
+    """Returns an apply result unchanged, or raises the error that corresponds to its rejection.
 
     Raises:
         NotFound, AlreadyExists, InvalidArgument, RepositoryDeleted, Reverify: certain, by reason.
@@ -181,7 +189,9 @@ def check_result(result: log_pb2.Result) -> log_pb2.Result:
 
 
 def with_paths(message: str) -> str:
-    """Returns a message of apply, which knows only ids, with the paths that the caller named."""
+    """Replaces the repository id in a message of the state machine with the path that the caller
+    used.
+    """
     ctx = current_request()
     for path, repository_id in list(ctx.used.items()) if ctx else ():
         if message.startswith(start := f"repository {repository_id!a} "):

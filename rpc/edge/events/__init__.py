@@ -1,1 +1,3 @@
-"""The changes of both logs as one sequence of events, for watchers and webhooks."""
+"""Merges the changes in both Raft logs (storage and directory) into one sequence of events, for
+watchers and webhooks.
+"""

@@ -24,7 +24,7 @@ _WOKEN_AT_ONCE = 64  # thousands in one iteration of the event loop would delay 
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Watcher:
-    """One call of Watch, as the feed knows it."""
+    """The state of one open `Watch` call in the event feed."""
 
     stream: EventStream
     due: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
@@ -33,7 +33,9 @@ class Watcher:
 
 
 class EventFeed:
-    """Wakes watchers by their topics, and moves the others past the changes. One loop owns it."""
+    """Wakes the watchers that a change may concern, and advances the cursors of the others. One
+    event loop owns it.
+    """
 
     def __init__(self, states: States, stream: EventStream, stopping: asyncio.Event) -> None:
         """`stream` covers all repositories."""
@@ -46,7 +48,7 @@ class EventFeed:
         self._task: asyncio.Task[None] | None = None
 
     def lag_entries(self) -> int:
-        """Returns the log entries that the slowest watcher has not been sent."""
+        """Returns how many log entries the slowest watcher is behind."""
         busy = [each.stream.position for each in list(self._topics.keys_of) if each.is_reading]
         end = self._position.entries if self._position else 0
         return max([0, *(end - position.entries for position in busy)])
@@ -68,7 +70,9 @@ class EventFeed:
                 self.shared_reads.invalidate()  # frees its memory
 
     def subscribe(self, watcher: Watcher) -> None:
-        """Makes later changes wake a watcher. It must then read to the end of the history."""
+        """Subscribes a watcher to its topics, so that later changes wake it. It must then read to
+        the end of the history.
+        """
         self._topics.put(watcher, topics := watcher.stream.topics())
         if PUBLIC in topics:
             self._filtered.add(watcher)
@@ -76,7 +80,9 @@ class EventFeed:
         watcher.due.clear()
 
     def check_topics(self, watcher: Watcher) -> None:
-        """Makes a watcher read from its own cursor if its rights have given it other topics."""
+        """Wakes a watcher to read again from its own cursor if a change of its permissions has
+        changed its subscription topics.
+        """
         if watcher.stream.topics() != self._topics.keys_of[watcher]:
             watcher.quiet_until = None
             watcher.due.set()

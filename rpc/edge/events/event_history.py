@@ -2,7 +2,6 @@
 
 A rename names the entry of the storage group that it follows. So it comes after every change that
 was acknowledged before it began, and before every change that began after it was acknowledged.
-Must not know who watches.
 """
 
 from __future__ import annotations
@@ -26,7 +25,8 @@ _COUNTER_MAX = 2**62
 def in_order(
     rows: Sequence[TransactionRow], reached: int, renames: Sequence[PathChange], mark: Mark
 ) -> tuple[list[TransactionRow | PathChange], int]:
-    """Merges a page of each log, as far as no later page can come between.
+    """Merges a page of transactions and a page of renames into one order, stopping where a later
+    page could still contribute an earlier event.
 
     Args:
         rows: all transactions from `mark` up to the log index `reached`.

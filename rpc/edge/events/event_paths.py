@@ -1,7 +1,7 @@
 """Decides whether a watcher may see an event, and which paths the event may name.
 
 Goes by the caller's rights now, not by those at the time of the change. No event names the
-temporary path of an import or a restore. Must not know cursors or messages.
+temporary path of an import or a restore.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ def current_location(
 def topics_of(
     keys: set[str], storage: Connection, directory: Connection, *, with_readers: bool
 ) -> set[str]:
-    """Returns the topics of changed repositories, at their present and former paths."""
+    """Returns the subscription topics (ids, paths, parent folders and optionally readers) of
+    changed repositories, at their present and former paths.
+    """
     paths = set[str]()
     for key in keys:
         paths.update(access.paths_of(directory, key))
@@ -110,7 +112,9 @@ class EventPaths:
         self._visible_repositories = visible_repositories
 
     def topics(self, identity: Identity) -> set[str]:
-        """Returns topics of which every event that the caller may see has at least one."""
+        """Returns the topics to subscribe to: every event that the caller may see has at least one
+        of them.
+        """
         for limit in reversed(identity.limits):
             parts = limit.parts or (limit,)
             reach = {PUBLIC}.union(*(part.paths | part.repository_ids for part in parts))

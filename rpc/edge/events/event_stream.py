@@ -60,7 +60,9 @@ _WITH_DETAILS = (event_pb2.Event.KIND_REPOSITORY_FORKED, event_pb2.Event.KIND_HE
 
 
 class Position(NamedTuple):
-    """A stream's cursor, with the directory's index and the log time that it has looked at."""
+    """How far an event stream has read: its cursor, the directory group's log index, and the log
+    time.
+    """
 
     cursor: Cursor
     directory_index: int
@@ -68,12 +70,12 @@ class Position(NamedTuple):
 
     @property
     def entries(self) -> int:
-        """The number of entries of both logs before it."""
+        """The total number of entries in both Raft logs before this position."""
         return self.cursor.transactions.done + self.directory_index
 
 
 class Crowd(NamedTuple):
-    """What a watcher's stream needs because thousands of others may run beside it."""
+    """The shared cache, concurrency limit and pacing that let thousands of watchers run at once."""
 
     reads: SharedReads
     turns: asyncio.Semaphore  # held during each read in a thread
@@ -144,18 +146,19 @@ class EventStream:
         self.directory_index = max(self.directory_index, position.directory_index)
 
     def topics(self) -> set[str]:
-        """Returns topics of which each of this stream's events has at least one."""
+        """Returns the topics to subscribe to: every event of this stream has at least
+        one of them."""
         return {self._only} if self._only else self._event_paths.topics(self._who())
 
     def progress(self) -> event_pb2.WatchResponse:
-        """The message that says only how far the stream has come."""
+        """Returns a progress message, which has the stream's cursor but no event."""
         progress = event_pb2.WatchResponse.Progress(
             time=_timestamp(self._time_ms), repository_id=self._only
         )
         return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
 
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
-        """The next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
+        """Yields the next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
         mark = self.cursor.transactions
         key = "page", self._only, self.cursor
         page = await self._shared(key, self._read_page, lambda page: len(page.changes))
@@ -174,7 +177,9 @@ class EventStream:
         self._advance(GROUP_STORAGE, max(mark.log_index, page.reached))
 
     async def skim(self, with_paths: Callable[[], bool], *, with_readers: bool) -> set[str]:
-        """Moves past the next page, and returns its topics: only the ids unless `with_paths()`."""
+        """Advances past the next page of events, and returns only their subscription topics; these
+        are just repository ids unless `with_paths()`.
+        """
         page = await self._read_page(with_paths)
         self._note_read(page)
         topics = {change.repository_id for change in page.changes}
@@ -247,7 +252,9 @@ class EventStream:
         return page
 
     async def read[T](self, function: Callable[[Connection, Connection], T]) -> T:
-        """What `function(storage, directory)` reads, in a reader thread."""
+        """Calls `function` with connections to the storage and directory databases in a reader
+        thread, and returns its result.
+        """
         return await self._in_thread(
             lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
         )

@@ -48,7 +48,9 @@ class SharedReads:
     async def get[T](
         self, key: Hashable, read: Callable[[], Awaitable[T]], rows_of: Callable[[T], int]
     ) -> T:
-        """Returns the result of `read`, or of an equal read. The caller must not change it."""
+        """Returns the result of `read`, or the shared result of a read with the same key. The
+        caller must not change it.
+        """
         number = self._states.change_number
         if number is None:
             return await read()

@@ -1,1 +1,3 @@
-"""Front processes, which serve fetches beside the edge, and the edge's side of them."""
+"""Fronts are extra processes that serve fetches and other reads, so that a node can use more cores;
+this package has both their side and the edge's.
+"""

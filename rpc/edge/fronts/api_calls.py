@@ -1,4 +1,5 @@
-"""Runs the gRPC port's reads in the fronts: `CallSpreader` in the edge, `PassedCalls` in a front.
+"""Forwards read-only gRPC calls from the edge (`CallSpreader`) to the front processes
+(`PassedCalls`).
 
 gRPC's library cannot adopt a connection, and one connection carries all calls of a client. So the
 edge keeps the port, and passes each read on without decoding it. The front authenticates, limits

@@ -1,4 +1,6 @@
-"""Carries the input and output of a relayed SSH command over a link."""
+"""Carries the input and output of an SSH command between a front process and the edge, with flow
+control.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ _PIECE_BYTES_MIN = 4096  # what a piece counts for, so that tiny ones are bounde
 
 
 class Outflow:
-    """Sends one direction. It waits for the receiver once per window, so a small push never."""
+    """Sends one direction of a relayed SSH channel. It waits for an acknowledgment once per
+    flow-control window, so a small push never waits.
+    """
 
     def __init__(self, link: Link, channel: int) -> None:
         self._link, self._channel, self._unconfirmed = link, channel, 0
@@ -30,7 +34,9 @@ class Outflow:
 
 
 class RelayedStreams(Outflow):
-    """The edge's `Streams` of an SSH session that a front holds."""
+    """The edge's input and output streams for an SSH session whose connection is in a front
+    process.
+    """
 
     def __init__(self, link: Link, channel: int) -> None:
         super().__init__(link, channel)
@@ -38,7 +44,9 @@ class RelayedStreams(Outflow):
         self._arrived, self.writable = asyncio.Event(), asyncio.Event()
 
     async def feed(self, data: bytes) -> None:
-        """Takes input, and waits while more than a window of it is unread."""
+        """Buffers the client's input, and waits while more than one flow-control window of it is
+        unread.
+        """
         self._input += data
         self._has_ended = not data
         self._arrived.set()
@@ -47,6 +55,7 @@ class RelayedStreams(Outflow):
             await self.writable.wait()
 
     async def read(self, bytes_max: int) -> bytes:
+        """Waits for input and returns up to `bytes_max` bytes of it; empty at its end."""
         while not (self._input or self._has_ended):
             self._arrived.clear()
             await self._arrived.wait()
@@ -58,5 +67,6 @@ class RelayedStreams(Outflow):
         return data
 
     async def send(self, data: Bytes) -> None:
+        """Sends output to the front process, and counts it as sent."""
         count_sent(len(data))
         await super().send(data)

@@ -1,4 +1,6 @@
-"""Serves a front's calls in the edge, with the parts that a node has only once."""
+"""Handles, in the edge, a front process's calls for what a node has only once, such as workers and
+slots.
+"""
 
 from __future__ import annotations
 

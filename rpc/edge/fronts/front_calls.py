@@ -1,4 +1,6 @@
-"""Serves the edge's queries in a front, and keeps the records that the edge collects."""
+"""Handles, in a front process, the edge's queries, and buffers the audit records that the edge
+collects.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from quorepo.rpc.edge.reads.stale_reads import StaleReads
 
 
 class ForwardedRefusals(RefusedLogins):
-    """Keeps refused logins for the edge, which limits their log lines for the whole node."""
+    """Buffers a front's refused logins for the edge, which rate-limits their log lines for the
+    whole node.
+    """
 
     def __init__(self) -> None:
         self.kept: list[list[str]] = []
@@ -34,6 +38,7 @@ class ForwardedRefusals(RefusedLogins):
         user: str = "",
         token_id: str = "",
     ) -> None:
+        """Buffers one refused login."""
         texts = (via, client, path, why, user, token_id)
         self.kept.append([text.encode(errors="backslashreplace").decode() for text in texts])
 

@@ -68,7 +68,7 @@ class Handover:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Counts the block as a request of the front."""
+        """Counts the `with` block as a running request in the front's load."""
         self.counters[_RUNNING] += 1
         try:
             yield
@@ -76,7 +76,8 @@ class Handover:
             self.counters[_RUNNING] -= 1
 
     def give(self, kind: int, connection: socket.socket, *, is_extra: bool) -> bool:
-        """Sends a connection. Returns False if the front has ended or is far behind.
+        """Passes a connection's file descriptor to the front process. Returns False if the front
+        has ended or is far behind.
 
         With `is_extra` it exceeds ssh.logins_max, so the front must drop a login.
         """
@@ -90,7 +91,9 @@ class Handover:
 
 
 class Joined(NamedTuple):
-    """What a front gets from its edge."""
+    """What a front process receives when it connects to the edge: its channels, shared counters and
+    the configuration.
+    """
 
     link: Link
     handover: Handover
@@ -120,7 +123,8 @@ async def join_edge(runtime_dir: Path) -> Joined | None:
 async def greet_front(
     channel: socket.socket, config_text: str, table: int, row: int
 ) -> tuple[Link, Handover] | None:
-    """Answers `join_edge`. Returns None if the front has ended meanwhile.
+    """Performs the edge's side of the handshake that a front starts with `join_edge`. Returns None
+    if the front has ended meanwhile.
 
     `table` is the descriptor of the node's `NodeCounts`, and `row` the front's row in it.
     """

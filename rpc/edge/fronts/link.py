@@ -2,7 +2,6 @@
 
 A call runs in the other process as if in its caller's task. It uses the caller's fair share, its
 phases and CPU time go to the caller's request, and a cancel reaches it. Nothing is retried.
-Must not know what is called.
 """
 
 from __future__ import annotations
@@ -46,18 +45,19 @@ class Message[T](Struct, array_like=True):
 
 
 class Call(Phases):
-    """A call that this process serves. It passes its phases on to the caller."""
+    """An incoming call from the other process. It reports its timing phases back to the caller."""
 
     def __init__(self, link: Link, number: int) -> None:
         super().__init__()
         self._link, self._number = link, number
 
     def send_line(self, text: str) -> None:
-        """Sends a line for the caller's client."""
+        """Sends the calling process a line of text to show to its client, such as progress."""
         self._link.send("tell", self._number, text.encode(errors="backslashreplace"))
 
     async def hold(self, result: object = None) -> None:
-        """Answers a `Link.holding`, and returns at the end of the caller's block.
+        """Sends the result of a `Link.holding` call, and then waits until the caller's `with` block
+        ends.
 
         It is cancelled instead if the caller's client has left, which a queue needs to know.
         """
@@ -69,9 +69,11 @@ class Call(Phases):
             del self._link.holds[self._number]
 
     def enter(self, name: str, now: float) -> None:
+        """Tells the caller that the call has entered the timing phase `name`."""
         self._link.send("enter", self._number, name)
 
     def leave(self, name: str, now: float) -> None:
+        """Tells the caller that the call has left the timing phase `name`."""
         self._link.send("leave", self._number, name)
 
 
@@ -122,7 +124,9 @@ class Link:
 
     @contextlib.asynccontextmanager
     async def holding[T](self, message: Message[T]) -> AsyncIterator[T]:
-        """Makes a call whose handler holds something until the block or this process ends."""
+        """Makes a call that acquires a resource, such as a slot, in the other process, and holds it
+        until the `with` block or this process ends.
+        """
         number = next(self._numbers)
         is_held = False
         try:

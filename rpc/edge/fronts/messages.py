@@ -49,7 +49,9 @@ class RemoveFiles(Message[None]):
 
 
 class ClaimPack(Message[tuple[str, CachedPack | None]]):
-    """Holds a `Claim`, which later calls name by `claim`."""
+    """Acquires a `Claim` on a fetch response in the edge's pack cache; later calls refer to it by
+    the number `claim`.
+    """
 
     claim: int
     key: bytes
@@ -58,7 +60,9 @@ class ClaimPack(Message[tuple[str, CachedPack | None]]):
 
 
 class BuildClaimed(Message[CachedPack | None]):
-    """Builds a claim's answer. Without `job` it only joins a build, or else returns None."""
+    """Builds the fetch response for a claim on the pack cache. Without `job` it only joins a build,
+    or else returns None.
+    """
 
     claim: int
     packs: PackSource
@@ -66,7 +70,7 @@ class BuildClaimed(Message[CachedPack | None]):
 
 
 class UseClaim(Message[bytes | None]):
-    """Calls a method of a claim, or returns its answer's trailer."""
+    """Calls a method of a claim on the pack cache, or returns the trailing checksum of its pack."""
 
     claim: int
     method: Literal["check_capacity", "narrow", "drop", "trailer"]
@@ -79,7 +83,7 @@ class TakeSlot(Message[None]):
 
 
 class TakeReadSlot(Message[None]):
-    """Holds one of the `ReadSlots`."""
+    """Acquires one of the edge's slots for web pages and downloads (`ReadSlots`)."""
 
     kind: ReadKind
     address: str
@@ -99,7 +103,9 @@ class RunCommand(Message[int]):
 
 
 class Records(Message[None]):
-    """What a front has noted for the edge since its last report."""
+    """The audit entries, refused logins and usage that a front has collected for the edge since its
+    last report.
+    """
 
     audit: list[tuple[str, Entry, str, int]]  # the tally's name, and the arguments of `count`
     refused_logins: list[list[str]]
@@ -145,7 +151,9 @@ class DropCall(Message[None]):
 
 
 class Report(Message[None]):
-    """Tells a front the node's role, and makes it send its `Records`."""
+    """Tells a front the node's role, and makes it send the audit and usage records that it has
+    buffered.
+    """
 
     is_learner: bool
     superseded_by: int
@@ -154,7 +162,7 @@ class Report(Message[None]):
 
 
 class GetMetrics(Message[list[Figure]]):
-    """Returns the figures that add to the edge's."""
+    """Returns the front's metric samples, which are added to the edge's."""
 
 
 class GetReaders(Message[bytes]):
@@ -173,7 +181,9 @@ class CancelRequest(Message[bytes]):
 
 
 class ReleasePacks(Message[bool]):
-    """Closes removed packs, and gives up a repository's lease. Returns False if that is in use."""
+    """Closes removed packs, and releases the lease that keeps a repository from being evicted.
+    Returns False if that is in use.
+    """
 
     group: int
     repository_id: str
@@ -186,6 +196,6 @@ class UseCredentials(Message[None]):
 
 
 class Stop(Message[None]):
-    """Takes a step of the graceful shutdown."""
+    """Performs one step of the graceful shutdown."""
 
     step: StopStep

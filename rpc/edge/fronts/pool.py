@@ -70,7 +70,7 @@ class JoinedFront:
         return self.calls + self.handover.load()
 
     async def work[T](self, message: Message[T]) -> T:
-        """Makes a call that counts as load. Raises as `Link.call`."""
+        """Calls the front, and counts the call as part of its load. Raises as `Link.call`."""
         self.calls += 1
         try:
             return await self.link.call(message)
@@ -153,8 +153,10 @@ class Fronts:
         is_full: Callable[[], bool] = bool,
         own_logins: Sized = (),
     ) -> None:
-        """Gives an address's connections to the least busy front. While `is_full`, the process with
-        the most waiting logins gets them, and drops one login for each. Raises OSError."""
+        """Listens on an address, and passes each accepted connection to the least busy front. While
+        `is_full`, the process with the most waiting logins gets the connections, and drops one
+        login for each. Raises OSError.
+        """
 
         def pass_on(connection: socket.socket) -> None:
             self._check_relay()
@@ -195,11 +197,14 @@ class Fronts:
         return [BackgroundJob("fronts", step, _REPORT_INTERVAL_S)] if self.count else []
 
     async def collect_records(self) -> None:
-        """Sends the fronts the node's role, and waits for what they have noted for the audit."""
+        """Sends the fronts the node's role, and waits for the audit records that they have
+        buffered.
+        """
         await self._ask(self._report())
 
     async def figures(self) -> list[Figure]:
-        """Returns the fronts' metrics. The counts of ended fronts stay, so no sum goes back."""
+        """Returns the fronts' metric samples. The counts of ended fronts stay, so no
+        sum goes back."""
         for front, figures in (await self._ask(messages.GetMetrics())).items():
             front.figures = figures
         return [*self._figures_of_ended, *(one for front in self._fronts for one in front.figures)]
@@ -229,7 +234,9 @@ class Fronts:
         return None
 
     async def release_packs(self, group: int, repository_id: str) -> bool:
-        """Makes all fronts give up a repository's lease. Returns whether all did."""
+        """Makes all fronts release the lease that keeps a repository from being evicted. Returns
+        whether all did.
+        """
         answers = await self._ask(messages.ReleasePacks(group, repository_id), _ACTION_S)
         return all(answers.get(front) for front in self._fronts)
 

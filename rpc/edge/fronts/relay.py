@@ -39,7 +39,9 @@ _NOT_FROM_1_0 = _OF_ONE_HOP | {b"expect", b"accept-encoding"}
 
 
 class Peer(msgspec.Struct):
-    """A client's connection, under the names that the edge gives to `get_extra_info`."""
+    """The addresses and TLS details of a relayed client's connection, named as in asyncio's
+    `get_extra_info`.
+    """
 
     peername: Any
     sockname: Any
@@ -65,7 +67,9 @@ class _PeerTransport:
 
 
 class RelayedConnection(asyncio.Protocol):
-    """Reads the `Peer` in the edge, and leaves the rest to the HTTP server's protocol."""
+    """Reads the client's connection details (`Peer`) at the start of a relayed connection, and
+    passes the rest to the edge's HTTP server.
+    """
 
     def __init__(self, http: Callable[[], asyncio.Protocol]) -> None:
         self._http, self._received = http, b""

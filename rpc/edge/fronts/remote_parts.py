@@ -1,4 +1,6 @@
-"""What a front uses in place of the parts that only the edge has."""
+"""The proxies that a front process uses for components that exist only in the edge, such as the
+worker pool.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,7 @@ class NeedsEdge(Unavailable):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteBuilds:
-    """Implements `Builds` and `Queries` by calls to the edge."""
+    """Runs a front's worker jobs and pack builds in the edge; implements `Builds` and `Queries`."""
 
     link: Link
 
@@ -60,6 +62,7 @@ class RemoteBuilds:
         progress: Notify | None = None,
         **how: Any,
     ) -> T:
+        """Has the edge run a job in a worker, and returns its result."""
         asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
         asked.reports_progress = progress is not None
         try:
@@ -72,10 +75,12 @@ class RemoteBuilds:
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription
     ) -> Negotiation:
+        """Has the edge negotiate a fetch; concurrent negotiations with the same `key` run once."""
         return await self.run(job, repository, negotiation_key=key)
 
     @contextlib.asynccontextmanager
     async def claim(self, key: bytes, seen: bytes, packs: Sequence[bytes]) -> AsyncIterator[_Claim]:
+        """Holds a claim on a fetch response in the edge's pack cache during a `with` block."""
         asked = messages.ClaimPack(next(_claims), key, seen, tuple(packs))
         async with self.link.holding(asked) as (source, cached):
             yield _Claim(self.link, asked.claim, source, cached)
@@ -123,13 +128,14 @@ class _Claim:
 
 
 class RemoteReadSlots(ReadSlots):
-    """Takes the edge's slots for a front's pages and downloads."""
+    """Acquires the edge's concurrency slots for a front's web pages and downloads."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
 
     @contextlib.asynccontextmanager
     async def take_for(self, kind: ReadKind, address: str) -> AsyncIterator[None]:
+        """Holds one of the edge's slots during a `with` block."""
         async with self._link.holding(messages.TakeReadSlot(kind, address)):
             yield
 
@@ -141,18 +147,23 @@ class RemoteTransferSlots(TransferSlots):
         self._link, self._metrics = link, metrics
 
     async def wait(self, stack: contextlib.AsyncExitStack, operation: Operation) -> None:
+        """Acquires one of the edge's download slots until `stack` is closed."""
         assert operation == "download"
         await stack.enter_async_context(self._link.holding(messages.TakeSlot(operation)))
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteLogins:
-    """Leaves callbacks, issuers and forges to the edge, which limits the requests to them."""
+    """Delegates authentication by login callbacks, token issuers and forges to the edge, which
+    limits the requests to them.
+    """
 
     link: Link
 
     async def identify(self, credential: Credential, path: str) -> Identity:
-        """Returns an identity without rights for a guest's SSH connection. Raises as `Guests`."""
+        """Authenticates an SSH key that only a login callback may know, and returns an identity
+        without rights. Raises as `Guests`.
+        """
         if credential.key is None or path:  # with a path, the key comes from a transfer token
             raise NeedsEdge
         return await _Guest(self.link, base64.b64decode(credential.key.split()[-1])).renewed()
@@ -196,7 +207,9 @@ class _Guest:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class NoSources:
-    """Implements `Sources` for the repositories that no mirrored folder has created."""
+    """A front's implementation of `Sources`, for ordinary repositories, which never fetch from an
+    upstream server on demand.
+    """
 
     directory: Directory
 
@@ -206,6 +219,9 @@ class NoSources:
         return exists and not (folder_of(self.directory, path) or self.is_partial(path))
 
     def is_partial(self, path: str) -> bool:
+        """Returns whether a mirrored folder created the repository, so that it may have to fetch
+        what it lacks from upstream.
+        """
         directory = self.directory
         if not directory.is_in_use:
             return False
@@ -213,6 +229,7 @@ class NoSources:
         return any(Mirror.of(row).record.inherits for row in rows)
 
     async def cache(self, path: str) -> None:
+        """Raises NeedsEdge if the repository may have to fetch from an upstream server."""
         if self.is_partial(path):  # an SSH session can outlast a rename
             raise NeedsEdge
 
@@ -223,14 +240,20 @@ class NoSources:
         notify: Notify | None = None,
         refs: Collection[bytes] | None = None,
     ) -> bool:
+        """Returns False, because there is nothing to fetch from upstream. Raises NeedsEdge as
+        `cache` does.
+        """
         await self.cache(path)
         return False
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
+        """Does nothing, but raises NeedsEdge as `cache` does."""
         await self.cache(path)
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
+        """Returns the ref listing unchanged."""
         return listing
 
     def warning(self, path: str) -> str:
+        """Returns no warning, because an ordinary repository is never behind an upstream server."""
         return ""

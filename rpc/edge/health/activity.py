@@ -37,7 +37,9 @@ _BUSIEST_OF_NODE = 100  # a name that leads the sum need not lead on any node
 
 
 class FrontActivity(Protocol):
-    """The `ProcessActivity` of all fronts."""
+    """The interface through which the edge lists and cancels the running requests of all front
+    processes.
+    """
 
     async def activity(self) -> list[pb.GetActivityResponse]:
         """Returns each front's report."""
@@ -206,7 +208,7 @@ class Activity:
 
 
 def node_of(request_id: str) -> str:
-    """The node that runs a request. Raises InvalidArgument."""
+    """Returns the node that runs a request. Raises InvalidArgument."""
     node, _, number = request_id.partition("/")
     if not (node and number) or len(request_id) > 100:
         raise InvalidArgument(

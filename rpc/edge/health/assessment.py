@@ -2,8 +2,7 @@
 
 One pure function of a status of the cluster. `quorepo cluster health`, `status` and `doctor`, the
 cluster page, /readyz, the metrics and so the alerts all come from here, so that they never differ.
-Owns the verdict; the modules that it imports have the rules for each subject. Must not know how the
-status was taken or how problems are shown.
+Owns the verdict; the modules that it imports have the rules for each subject.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The health problems of certificates and TLS handshakes. Must not know how they are shown."""
+"""The health problems of certificates and TLS handshakes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The health problems of clocks and of the log time. Must not know how they are shown."""
+"""The health problems of clocks and of the log time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def is_refused(offset_s: float) -> bool:
 
 
 def clock_text(offset_s: float, whose: str = "the other members") -> str:
-    """How far a clock is off, for people."""
+    """Returns how far a clock is off, for people."""
     for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
         if abs(offset_s) >= 2 * seconds or unit == "seconds":
             break

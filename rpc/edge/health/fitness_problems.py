@@ -1,4 +1,5 @@
-"""Words the signs that cluster/members/fitness.py has found. Must not assess a node itself.
+"""Turns the signs of an unfit node, such as a slow disk, into health problems. Only
+cluster/members/fitness.py decides whether a node is unfit.
 
 Signs that have their own kind of problem, such as a full disk, are left to those rules.
 """
@@ -52,7 +53,9 @@ _OF_DISK = (Sign.DISK_SLOW, Sign.PACKS_STALLED, Sign.APPLY_STALLED, Sign.WORKERS
 def fitness_problems(
     node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
-    """Yields a problem for each sign of a node that no other problem explains."""
+    """Yields a problem for each sign that a node is unfit, such as a slow disk, unless another
+    problem explains it.
+    """
     explained = set(_OF_DISK if node.condition.write_stalled_ms else ())
     if node.name in slowly_applying(status):
         explained.add(Sign.APPLY_STALLED)

@@ -1,7 +1,5 @@
-"""The health problems of Raft groups: majorities, leaders and lag, and what the next failure costs.
-
-Must not know how they are shown.
-"""
+"""The health problems of Raft groups: majorities, leaders and lag, and what the
+next failure costs."""
 
 from __future__ import annotations
 
@@ -140,7 +138,9 @@ def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusRe
 
 
 def is_heard(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
-    """Returns whether a replica runs. Raft may hear one whose status call has failed."""
+    """Returns whether a replica is alive: it answers status calls, or has a Raft connection. Raft
+    may reach a replica whose status call has failed.
+    """
     return _answers(replica, status) or replica.connected or replica.connected_to_leader
 
 

@@ -1,7 +1,7 @@
-"""Assesses the cluster every few seconds, as this node sees it: for its metrics, its log, the
-cluster page, and for what it refuses because its own clock is off.
+"""Assesses the cluster's health every few seconds, as this node sees it.
 
-Must not know the rules, which are in `assessment.py`.
+The result feeds the node's metrics, its log and the cluster page, and decides what the node refuses
+because its own clock is off. The rules are in `assessment.py`.
 """
 
 from __future__ import annotations

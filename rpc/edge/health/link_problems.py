@@ -17,14 +17,18 @@ _DOCTOR = "run quorepo doctor --config FILE on both nodes"
 
 
 def links_of(status: cluster_pb2.GetStatusResponse) -> Links:
-    """Returns the picture of the links. It includes those that the asked node has just lost."""
+    """Returns the state of the network links between the nodes, including those that the answering
+    node has just lost.
+    """
     links = _reported(status)
     lost = {(status.answered_by, peer) for peer in _unconnected(status)}
     return dataclasses.replace(links, broken=links.broken | lost)
 
 
 def is_cut_off(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> bool:
-    """Whether the asked node gets no answer from any process of a node, but another node does."""
+    """Returns whether `node` is partitioned from the answering node: none of its processes respond
+    here, but another node reaches it.
+    """
     is_silent = not (node.reachable or node.HasField("condition"))
     return is_silent and any(
         link.peer == node.name

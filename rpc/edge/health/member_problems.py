@@ -71,7 +71,9 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
 
 
 def stopped_by_hold(status: cluster_pb2.GetStatusResponse) -> list[cluster_pb2.NodeStatus]:
-    """Returns the members that refuse writes because others hold the level below the base."""
+    """Returns the upgraded members that refuse writes because older members keep the cluster's
+    feature level below the minimum that this release supports.
+    """
     if not _holders(status):
         return []
     admitted = (node for node in status.nodes if is_member(node) and node.level >= BASE_LEVEL)
@@ -185,7 +187,9 @@ def _into_a_group(name: str, peer_address: str, phase: str) -> str:
 
 
 def fence_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields the problem that the cluster was superseded, or that nodes lack a lease."""
+    """Yields a problem if a newer cluster has superseded this one, or if nodes refuse writes
+    because they lack a lease from the backup store.
+    """
     nodes = [node for node in status.nodes if is_member(node)]
     if later := max((node.condition.superseded_by for node in nodes), default=0):
         yield Problem(

@@ -1,4 +1,4 @@
-"""What the nodes report about their users, settings, certificates and background jobs.
+"""Exchanges the nodes' reports on their users, settings, certificates and background jobs.
 
 Each edge reports to its core, and the cores exchange the reports with their status. The digest of a
 file of users stays among the nodes, because a client could test guessed tokens against it.
@@ -123,7 +123,9 @@ class NodeReports:
     def add_reports(
         self, nodes: Iterable[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
     ) -> None:
-        """Adds each node's report to its status, with a small number in place of the digest."""
+        """Adds each node's report to its status, replacing the secret digest of its users file with
+        a small number.
+        """
         reports = {view.node: view.access for view in status.views if view.access.users_digest}
         reports[self._node.name] = self._own_report()
         conditions = {view.node: view.condition for view in status.views}
@@ -162,7 +164,7 @@ class NodeReports:
         return self._dispatch.stuck
 
     async def nodes_with_file_user(self, user: str) -> list[str]:
-        """The nodes that answer and whose file lets a user in. Raises Unavailable.
+        """Returns the reachable nodes whose users file contains `user`. Raises Unavailable.
 
         Waits a moment for a file that was just edited, and for a core that has just started.
         """

@@ -57,7 +57,9 @@ class OwnStatus:
     async def core_status(
         self, timeout_s: float, *, this_node_only: bool = False
     ) -> core_pb2.CoreStatus:
-        """The core's status, or a phase that says that it does not answer, with its failure."""
+        """Returns the core's status, or a phase that says that it does not answer, with its
+        failure.
+        """
         try:
             return await self._core.status(
                 min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only

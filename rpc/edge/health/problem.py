@@ -45,7 +45,9 @@ class Problem:
 
     @property
     def headline(self) -> Headline | None:
-        """What the verdict `degraded` says about it, unless everything is still served."""
+        """The summary that the verdict `degraded` shows for this problem; None if everything is
+        still served.
+        """
         return self.kind.properties.headline if isinstance(self.kind, Kind) else None
 
     def document(self) -> dict[str, str]:

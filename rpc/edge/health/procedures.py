@@ -2,7 +2,7 @@
 
 An operator who does only what they say reaches a healthy cluster, and
 tests/support/nodes/follower.py does so. A sentence is one alternative, and semicolons separate its
-actions. Must not know when a step is due.
+actions.
 """
 
 from __future__ import annotations
@@ -89,6 +89,7 @@ def _add(node: NodeStatus, member: NodeStatus, *, as_learner: bool) -> str:
 
 
 def add_new_node(status: GetStatusResponse) -> str:
+    """Returns the commands with which an operator adds a new node."""
     own = _asked(status)
     backup = "the [backup] section" + (" and its key_file" if status.backup.key_file else "")
     needed = [backup] if status.backup.enabled else []

@@ -3,7 +3,7 @@
 The names are those of every Prometheus client, with a label `process`: supervisor, core, edge,
 archiver, template, front-1 and so on, and workers, which are all that these start. The edge reads
 them from /proc, of itself and of the others: so no name is declared twice behind one /metrics, and
-a core that hangs is shown too. Must not know what the processes do.
+a core that hangs is shown too.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Takes a profile of all processes of this node: wakes their samplers, and joins the reports.
 
-storage/processes/sampler.py describes the other side. Must not know who asks.
+storage/processes/sampler.py describes the other side.
 """
 
 from __future__ import annotations

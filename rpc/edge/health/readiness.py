@@ -100,8 +100,10 @@ class Readiness:
         return self._caught_up and not self.was_away()
 
     def job(self) -> BackgroundJob:
-        """Returns the job that tries a read while reads are in doubt, so that health agrees with
-        /readyz even if nobody asks for that. It does not affect gRPC's health check."""
+        """Returns the job that retries a read while the node is behind or reads are failing, so
+        that health agrees with /readyz even if nobody requests that. It does not affect gRPC's
+        health check.
+        """
 
         async def step() -> None:
             if Sign.BEHIND in own_signs(self._status) or self._read_failures:
@@ -126,7 +128,9 @@ class Readiness:
         return BackgroundJob("confirm slow reads", step, _SLOW_RECHECK_S)
 
     def is_cut_off(self) -> bool:
-        """Whether this node has had no leader for so long that others may commit without it."""
+        """Returns whether this node has had no leader for so long that others may commit without
+        it.
+        """
         return self._checked_at >= self._leaderless_since + _CUT_OFF_S
 
     def note_services(self, services: Sequence[Service]) -> None:
@@ -147,7 +151,7 @@ class Readiness:
         await self._shed(wanted=True)
 
     def was_away(self) -> bool:
-        """Whether the last check was so long ago that its result is stale."""
+        """Returns whether the last check was so long ago that its result is stale."""
         return self._monotonic() > self._checked_at + _AWAY_S
 
     async def check(self) -> bool:
@@ -224,8 +228,9 @@ class Readiness:
         await self._notify_fronts()
 
     async def service(self) -> Service:
-        """What git clients get here now. Asking needs no credential, so all requests within half a
-        second share one check."""
+        """Returns whether this node serves clones and pushes now. Asking needs no credential, so
+        all requests within half a second share one check.
+        """
         async with self._asking:
             if self._answer is None or self._monotonic() > self._answered_at + _KEPT_S:
                 self._answer = await self._ask()
@@ -233,7 +238,9 @@ class Readiness:
             return self._answer
 
     async def obstacle(self, asked: str | None) -> str | None:
-        """Why /readyz answers 503 for this value of its parameter `service`; None: it is ready."""
+        """Returns why /readyz answers 503 for this value of its parameter `service`; None: it is
+        ready.
+        """
         service = await self.service()
         if asked == "git-upload-pack":
             is_ready = service.clones

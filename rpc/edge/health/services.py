@@ -44,7 +44,7 @@ class Service:
 
 
 def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:
-    """What git clients get from a node.
+    """Returns what git clients get from a node.
 
     Args:
         clock_offset_s: its clock against those of most members.

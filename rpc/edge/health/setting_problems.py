@@ -1,4 +1,4 @@
-"""The health problems of settings, users and integrations. Must not know how they are shown."""
+"""The health problems of settings, users and integrations."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def setting_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Proble
 
 
 def pending_restarts(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
-    """Yields a problem for each set of changed keys, with the nodes that have not taken it yet.
+    """Yields a problem for each set of changed settings, listing the nodes that must restart to
+    apply them.
 
     It is no warning: a rolling restart begins like this, and may wait for `healthy` at each step.
     """

@@ -1,4 +1,5 @@
-"""The problems that stop the whole cluster, and the advice that must wait for them.
+"""Finds the problems that stop the whole cluster, and postpones advice about single nodes until
+those are fixed.
 
 Nodes share their program, the size of their disks and their backup job, so they can fail alike.
 Advice for one bad node assumes a sound majority, and would then destroy data or be refused. So the
@@ -37,7 +38,9 @@ _SYMPTOMS = frozenset({
 
 
 def slowly_applying(status: GetStatusResponse) -> list[str]:
-    """Returns the nodes whose apply stands still, if so many do that an entry must be the cause."""
+    """Returns the nodes that are stalled in applying the log, if so many are that a slow log entry
+    must be the cause.
+    """
     running = [node for node in status.nodes if is_member(node) and node.HasField("condition")]
     stalled = [
         node
@@ -49,7 +52,9 @@ def slowly_applying(status: GetStatusResponse) -> list[str]:
 
 
 def slow_entry(status: GetStatusResponse, services: Sequence[Service]) -> Iterator[Problem]:
-    """Yields the problem that the nodes are busy with one entry, which a restart begins again."""
+    """Yields a problem if the nodes are busy applying one slow log entry, which a restart would
+    only begin again.
+    """
     if nodes := slowly_applying(status):
         yield Problem(
             Kind.SLOW_ENTRY,
@@ -61,7 +66,9 @@ def slow_entry(status: GetStatusResponse, services: Sequence[Service]) -> Iterat
 
 
 def takes_pushes(services: Sequence[Service]) -> bool:
-    """Returns whether any node accepts pushes, or may do so out of the asked node's sight."""
+    """Returns whether any node accepts pushes, or may do so but is partitioned from the answering
+    node.
+    """
     return any(service.pushes or service.why == CUT_OFF for service in services)
 
 
@@ -91,7 +98,9 @@ def no_service(status: GetStatusResponse, services: Sequence[Service]) -> Proble
 
 
 def with_safe_advice(problems: Sequence[Problem], status: GetStatusResponse) -> list[Problem]:
-    """Replaces the steps that cannot work before the first problem is solved, or would mislead."""
+    """Replaces the advice of problems whose usual fix would fail or mislead until the first problem
+    is solved.
+    """
     postponed: set[str] = set()
     has_majority = has_working_majority(status)
     if not has_majority:

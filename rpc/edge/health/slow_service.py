@@ -31,7 +31,8 @@ class SlowService:
         self.is_outdone = False
 
     def stays(self, status: core_pb2.CoreStatus, *, has_caught_up: bool) -> bool:
-        """Whether a node that does not serve quickly passes the probe `best`.
+        """Returns whether a slow node still passes the readiness probe `best`, and so stays in the
+        load balancer.
 
         It must have caught up since its start, because a rolling restart waits for this probe.
         """

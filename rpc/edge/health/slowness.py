@@ -89,7 +89,7 @@ def lagging_nodes(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 
 def copy_text(node: cluster_pb2.NodeStatus) -> str:
-    """Says whether the copy of a lagging node is moving."""
+    """Returns a phrase that says whether a lagging node is still receiving files."""
     return "is copying files steadily" if node.condition.copying else "is receiving no files"
 
 

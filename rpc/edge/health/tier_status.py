@@ -1,4 +1,6 @@
-"""The tier's status and its problems, from this node's state and from the cores' reports. Pure."""
+"""Builds the status and the health problems of cold storage, from this node's state and the cores'
+reports. Pure.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ _Views = Sequence[core_pb2.CoreNodeView]
 
 
 def stored_figures(now_ms: int, state: Connection) -> pb.TierStatus:
-    """The part of the status that the storage group's state has. Reads two rows."""
+    """Returns the part of the cold storage status that comes from the replicated state: stored and
+    pending files and bytes. Reads two rows.
+    """
     if (tier := tier_of(state)) is None:
         return pb.TierStatus()
     since_ms = [max(one.arrived_ms, tier.enabled_ms) for one in backlog_after(state, limit=1)]
@@ -50,13 +54,13 @@ def stored_figures(now_ms: int, state: Connection) -> pb.TierStatus:
 
 
 def members_of(status: core_pb2.CoreStatus) -> _Views:
-    """The members that answered."""
+    """Returns the members that answered."""
     views = (view for view in status.views if view.groups and view.phase != NodePhase.REMOVED)
     return sorted(views, key=lambda view: view.node)
 
 
 def url_differences(views: _Views) -> Iterator[str]:
-    """A sentence for each way in which the nodes disagree about the tier's location."""
+    """Yields a sentence for each way in which the nodes disagree about the tier's location."""
     variants: dict[str, list[str]] = {}
     for view in views:
         variants.setdefault(view.tier.url, []).append(view.node)
@@ -104,7 +108,9 @@ def add_reports(
 
 
 def refusing_pushes(tier: pb.TierStatus) -> list[str]:
-    """The nodes whose limit the backlog exceeds (rule S5 of cluster/tier/DESIGN.md)."""
+    """Returns the nodes that refuse pushes because the upload backlog of cold storage exceeds their
+    limit (rule S5 of cluster/tier/DESIGN.md).
+    """
     return [node.name for node in tier.nodes if 0 < node.backlog_bytes_max < tier.new_backlog_bytes]
 
 

@@ -1,4 +1,4 @@
-"""The health problems of the nodes' advertised URLs. Must not know how a URL is probed."""
+"""The health problems of the nodes' advertised URLs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gives a repository the LFS files that the commits of an operation name.
+"""Stores the LFS files that the new commits of an API operation point to.
 
 They come with the request, or from another repository, the source.
 Each file is stored like an upload, before the transaction that brings its pointer. So a prune of
@@ -52,7 +52,9 @@ class CommittedFiles:
     async def upload(
         self, view: RepositoryView, ref: bytes, made: Made, commit: CommitFiles
     ) -> None:
-        """Stores the contents that `made` has replaced with pointers. Raises as `bring`."""
+        """Stores, as LFS files, the contents that the new commit `made` has replaced with pointers.
+        Raises as `bring`.
+        """
         actions = {LfsFile(*pointer): action for action, pointer in made.lfs_files.items()}
 
         async def pieces(file: LfsFile) -> AsyncIterator[bytes]:
@@ -64,7 +66,8 @@ class CommittedFiles:
         )
 
     async def bring(self, view: RepositoryView, ref: bytes, made: Made) -> None:
-        """Copies the files of the commits that `made` adds to `ref`, if the source has them.
+        """Copies from the source repository the LFS files of the commits that `made` adds to `ref`,
+        if the source has them.
 
         Raises RefsRefused, and what an upload raises.
         """

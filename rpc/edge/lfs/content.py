@@ -1,4 +1,4 @@
-"""Identifies an LFS file, and reads it from this node's disk. Must not know repositories."""
+"""Identifies an LFS file, and reads it from this node's disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SENT_BYTES_MAX = 16 * 1024 * 1024  # by one call, which holds a thread
 
 
 def checked_oid(text: str) -> bytes:
-    """The id of a file. Raises WrongContent."""
+    """Parses and validates an LFS file's hex id. Raises WrongContent."""
     if not _OID.fullmatch(text):
         raise WrongContent(f"{text[:80]!a} is not an LFS id (64 lowercase hex digits)")
     return bytes.fromhex(text)
@@ -38,13 +38,15 @@ class LfsFile(NamedTuple):
 
     @classmethod
     def checked(cls, oid: str, size: int) -> LfsFile:
-        """The file that a client names. Raises WrongContent."""
+        """Validates the id and size that a client sent, and returns them as an `LfsFile`. Raises
+        WrongContent.
+        """
         if not 0 <= size <= _SIZE_MAX:
             raise WrongContent("the size of an LFS file must be between 0 and 2^63 - 1")
         return cls(checked_oid(oid), size)
 
     def other_size(self, size: int) -> WrongContent:
-        """The error for content of another size."""
+        """Returns the error for content whose actual `size` differs from this file's."""
         return WrongContent(f"LFS file {self.oid.hex()} has {size} bytes, not {self.size}")
 
 
@@ -77,13 +79,15 @@ class OpenFile:
             self._file.close()
 
     def note_use(self, queue: CheckQueue) -> None:
-        """Asks for a check of the file, because only the client hashes what is sent."""
+        """Queues a background check of the file's hash, because the server does not hash it during
+        a download.
+        """
         layout, oid, size = self.layout, self.oid, self.size
         name = lfs_name(oid)
         queue.note(name, layout, size, lambda: [StoredFile(layout.lfs_path(oid), size, oid, name)])
 
     async def pieces(self, start: int = 0, end: int | None = None) -> AsyncGenerator[bytes]:
-        """The bytes from `start` to before `end`. Raises DamagedPack."""
+        """Yields the bytes from `start` to before `end`. Raises DamagedPack."""
         async for buffer in self.buffers(start, end):
             yield bytes(buffer)
 

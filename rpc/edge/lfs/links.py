@@ -6,5 +6,6 @@ from urllib.parse import quote
 
 
 def lfs_url(base_url: str, path: str) -> str:
-    """The URL below which git-lfs finds the batch API and the locks of a normalized path."""
+    """Returns the URL below which git-lfs finds the batch API and the locks of
+    a normalized path."""
     return f"{base_url}/{quote(path)}.git/info/lfs"

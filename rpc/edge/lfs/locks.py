@@ -1,7 +1,6 @@
 """Creates, lists and removes a repository's LFS locks, for every protocol.
 
 Owns rights, the form of a path, and paging. A lock holds in all branches, so no method takes a ref.
-Must not know HTTP, SSH or gRPC.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class LfsLocks:
     origins: Origins
 
     async def lock(self, repository: str, path: str) -> tuple[LockRow, bool]:
-        """The caller's new lock and True, or the lock that is in the way and False.
+        """Returns the caller's new lock and True, or the lock that is in the way and False.
 
         Raises: what `LfsFiles.writable` raises, InvalidArgument, LimitExceeded, OutcomeUnknown.
         """
@@ -152,7 +151,7 @@ def in_the_way(lock: LockRow) -> str:
 
 
 def locked_at(lock: LockRow) -> str:
-    """The time as git-lfs wants it: RFC 3339, in seconds."""
+    """Returns the time as git-lfs wants it: RFC 3339, in seconds."""
     return datetime.fromtimestamp(lock.locked_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 

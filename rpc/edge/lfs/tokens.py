@@ -77,7 +77,9 @@ class TransferTokens:
     async def header_for(
         self, identity: Identity, resource: Resource, operation: Operation
     ) -> Ticket:
-        """The ticket of a caller whose right was checked. Raises Unavailable."""
+        """Issues the authorization headers for an LFS transfer, to a caller who was already
+        authorized. Raises Unavailable.
+        """
         proof, guest = identity.proof, credential_of(identity)
         path, moment = split_address(resource.path)
         resource = Resource(path, resource.repository_id)
@@ -102,7 +104,8 @@ class TransferTokens:
     async def confirmations(
         self, header: str, path: str, oids: Collection[bytes]
     ) -> dict[bytes, str]:
-        """Signs that a cache has offered files to an `Authorization` header; empty for no cache.
+        """Returns a signature for each LFS file, which proves that an on-demand mirror has offered
+        it to the holder of this `Authorization` header; empty for other repositories.
 
         A confirmation is no credential. It only saves other nodes from asking about each file.
         """
@@ -114,7 +117,7 @@ class TransferTokens:
         return {}
 
     def is_confirmed(self, header: str, path: str, oid: bytes, confirmation: str) -> bool:
-        """Returns whether `confirmations` has recently returned this one, on any node."""
+        """Verifies a signature from `confirmations`, which any node may have issued recently."""
         if not (confirmation and confirmation.isascii()):
             return False
         for secret in self._directory.rows(access.signing_key):
@@ -156,7 +159,9 @@ class TransferTokens:
         return await self._logins.by_sealed(presented, path)
 
     def rest_of(self, header: str) -> Ticket:
-        """Returns the caller's own token with its remaining life, so that none renews itself."""
+        """Returns the caller's own token with its remaining lifetime, so that a token cannot be
+        used to renew itself.
+        """
         claims = self._opened(header)
         left_s = 0 if claims is None else claims.ends_s - self._directory.now_ms() // 1000
         return Ticket({"Authorization": header}, max(1, left_s))  # 0 would mean for ever

@@ -1,4 +1,4 @@
-"""Decides whether the search for deltas waits, because a repository is busy.
+"""Decides whether to postpone the search for deltas because a repository is receiving many pushes.
 
 A busy repository doubles in size again and again, and each time a repack would search the same
 objects. One search after the last push does the same work once. Must not read a clock or the state.
@@ -27,7 +27,7 @@ class BusyPeriod(NamedTuple):
     last_bytes: int
 
     def postpones_repack(self, now_s: float, quiet_s: float) -> bool:
-        """Whether a repack still waits for `quiet_s` without a change."""
+        """Returns whether a repack still waits for `quiet_s` without a change."""
         return (
             now_s < self.last_s + quiet_s
             and now_s < self.first_s + _WAIT_S_MAX
@@ -36,7 +36,8 @@ class BusyPeriod(NamedTuple):
 
 
 def leaves_search_to_repack(chosen: Sequence[PackRow], packs: Sequence[PackRow]) -> bool:
-    """Whether a short merge of `chosen`, among a repository's `packs`, only copies.
+    """Returns whether a quick merge of `chosen`, among a repository's `packs`, should only copy
+    objects and leave the delta search to a later repack.
 
     It does if most of them came within minutes, and either of these holds:
 

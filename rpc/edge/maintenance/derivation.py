@@ -1,9 +1,9 @@
 """Builds the derived files (lookup tables) of packs before a client has to wait for them.
 
-Owns when: as soon as this node reads a repository with a large pack that lacks one of its
-tables. That happens on every node, after each large push and each consolidation. A separate worker
-process of the lowest priority handles one pack at a time. Nothing depends on it: until the files
-are there fetches are answered in another way. Must not know what is in the files.
+Owns when: as soon as this node reads a repository with a large pack that lacks one of its tables.
+That happens on every node, after each large push and each consolidation. A separate worker process
+of the lowest priority handles one pack at a time. Nothing depends on it: until the files are there
+fetches are answered in another way.
 
 The smaller packs of a large repository get a table of changes too, but only once they add up to
 some hundred objects, because a worker process has to start for it.

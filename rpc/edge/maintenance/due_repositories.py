@@ -1,10 +1,9 @@
-"""Finds the repositories that need maintenance, at a cost that follows the changes and not their
-number.
+"""Finds the repositories that need maintenance, at a cost proportional to the number of changes
+rather than of repositories.
 
 Every node follows the table of transactions, so a new leader knows at once which repositories have
 too many packs. A slow round over all repositories finds the rest: those that had too many packs
-before this process started, and those whose prune is due by time alone. Must not know how packs are
-merged, nor whether this node leads.
+before this process started, and those whose prune is due by time alone.
 """
 
 from __future__ import annotations
@@ -58,6 +57,7 @@ class DueRepositories:
         return 2 * repositories * settings.consolidation_interval_s / settings.prune_interval_s
 
     def is_crowded(self, use: PackUse) -> bool:
+        """Returns whether a repository has more packs than it should."""
         return self._surplus(use) > 0
 
     def _surplus(self, use: PackUse) -> int:
@@ -88,7 +88,7 @@ class DueRepositories:
         return changed
 
     async def count_again(self, repository_ids: Collection[str]) -> None:
-        """Brings `to_merge` up to date for these repositories."""
+        """Counts the packs of these repositories again, and updates the maintenance queues."""
         ids = list(repository_ids)
         for start in range(0, len(ids), _PAGE):
             page = ids[start : start + _PAGE]
@@ -110,8 +110,9 @@ class DueRepositories:
         self._busy[use.repository_id] = BusyPeriod(*first, *latest)
 
     def take_repacks(self) -> Iterator[tuple[str, bool]]:
-        """Removes and yields the items of `to_repack`. A busy repository stays, unless it has its
-        turn."""
+        """Removes and yields the repositories that are queued for a repack. A busy one stays
+        queued, unless its scheduled maintenance is due.
+        """
         quiet_s = self._storage_config.consolidation_interval_s
         for repository_id in list(self.to_repack):
             period = self._busy.get(repository_id)
@@ -121,25 +122,29 @@ class DueRepositories:
                 yield repository_id, self.to_repack.pop(repository_id)
 
     def untangle_later(self, repository_id: str, *, has_turn: bool = False) -> None:
-        """Adds a repository to `to_untangle`. If it already waits, it keeps its place and turn."""
+        """Queues a repository for a check of whether its packs have deltas whose bases a clone
+        would not include. If it is already queued, it keeps its place and its `has_turn`.
+        """
         self.to_untangle[repository_id] = has_turn or self.to_untangle.get(repository_id, False)
 
     @property
     def is_between_rounds(self) -> bool:
-        """Whether the next search starts a round."""
+        """Whether the next `search` starts a new scan over all repositories."""
         return not self._after
 
     def restart(self, since_s: float) -> None:
-        """Makes the next search start a round that covers all turns since a Unix time."""
+        """Makes the next `search` start a new scan over all repositories, which covers the
+        maintenance that fell due since a Unix time.
+        """
         self._after, self._turns_s = "", (since_s, since_s)
         self._is_first_round = True
 
     async def search(
         self, forget: Callable[[Container[str]], None], now_s: float
     ) -> AsyncIterator[PackUse]:
-        """Scans the next repositories of the round, and yields those with a pack old enough to
-        prune; updates `to_merge`, `to_repack` and `to_untangle`. When the round ends, `forget`
-        gets the ids that still exist.
+        """Continues the periodic scan (*round*) over all repositories, and yields those with a pack
+        old enough to prune. It also updates the queues `to_merge`, `to_repack` and `to_untangle`.
+        When the round ends, `forget` gets the ids that still exist.
 
         A search takes so many repositories that a round lasts half of storage.prune_interval_s at
         most.

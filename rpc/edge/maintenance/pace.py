@@ -12,7 +12,9 @@ _CREDIT_S_MAX = 10.0  # of idle time, so that a few short runs need no pause
 
 
 class Pace:
-    """Gives some work a tenth of the time. On a busy machine that is far less of its CPU."""
+    """Limits background work to a tenth of the wall-clock time, by pausing between runs. On a busy
+    machine that is far less of its CPU.
+    """
 
     def __init__(self) -> None:
         self._pause_ends_s = -math.inf  # by `time.monotonic`

@@ -2,7 +2,7 @@
 
 A node runs one long run at a time, and short merges beside it. Each kind has its own worker
 process, because the edge's workers are there for clients. A long run takes its packs, and short
-merges leave those alone. Must not know which packs are worth changing, nor how often that is tried.
+merges leave those alone.
 """
 
 from __future__ import annotations
@@ -144,7 +144,9 @@ class PackSwitch:
 
     @contextlib.contextmanager
     def counted(self, kind: str, path: str) -> Iterator[Run]:
-        """Shows a run in the node's status; counts it, its result and its time, however it ends."""
+        """Shows a maintenance run in the node's status during the `with` block, and records its
+        result and duration in the metrics, however it ends.
+        """
         started = time.monotonic()
         run = Run()
         self.running.append((kind, path))
@@ -160,7 +162,9 @@ class PackSwitch:
             self._metrics.maintenance_seconds.labels(kind).inc(time.monotonic() - started)
 
     async def is_here(self, repository_id: str) -> bool:
-        """Whether no pack of the repository is evicted. Asking does not delay an eviction."""
+        """Returns whether all of the repository's packs are on this node's disk, and not only in
+        cold storage. Asking does not delay an eviction.
+        """
         if not self._reads.loads.is_on:
             return True
         reader, folder = (
@@ -188,7 +192,8 @@ class PackSwitch:
         ]  # fmt: skip
 
     async def backlog_budget(self) -> int:
-        """Returns the bytes that an automatic run may rewrite.
+        """Returns how many bytes an automatic run may rewrite without overfilling the upload
+        backlog of cold storage.
 
         A new pack joins the tier's backlog, and pushes must keep half of the space below
         tier.backlog_bytes_max.
@@ -223,7 +228,8 @@ class PackSwitch:
             return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
-        """Returns an empty command with its own request id for these packs and this revision.
+        """Returns an empty command whose request id is derived from the packs to remove and the
+        revision `counter`.
 
         A retry finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
         packs.

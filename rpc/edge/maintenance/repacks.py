@@ -1,8 +1,8 @@
 """Decides which packs a repack merges.
 
-Each pack holds a whole copy of the files that it changes. A repack merges packs of one age,
-however few they are, so that those copies become deltas. A single pack is also rewritten if it is
-tangled (storage/maintenance/islands.py). Must not know how packs are merged.
+Each pack holds a whole copy of the files that it changes. A repack merges packs of one age, however
+few they are, so that those copies become deltas. A single pack is also rewritten if it is tangled
+(storage/maintenance/islands.py).
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class Repacks:
         return chosen if chosen and await self._pack_switch.is_here(repository_id) else []
 
     async def maybe_tangled(self, repository_id: str, *, has_turn: bool) -> list[bytes]:
-        """Returns the digests of the packs to check, and to rewrite if they are tangled.
+        """Returns the digests of the packs to check for being *tangled*: having many deltas whose
+        bases a clone would not include. Such packs are rewritten.
 
         A pushed pack is checked at once. In its repository's turn any large pack is, unless nothing
         changed since its last check. A fork's inherited packs never are. Loads nothing.
@@ -107,7 +108,9 @@ class Repacks:
         return due if due and await self._pack_switch.is_here(repository_id) else []
 
     async def awaits_table(self, view: RepositoryView, digest: bytes) -> bool:
-        """Tells whether the pack's table of changes, which makes its check cheap, is on its way."""
+        """Returns whether the pack's table of changes, which makes checking the pack cheap, is
+        still waiting to be built.
+        """
         lacking = await asyncio.to_thread(underived, view.describe(), view.pack_rows)
         return digest in lacking and self._derivation.waiting > 0
 

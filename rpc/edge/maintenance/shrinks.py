@@ -1,7 +1,7 @@
 """Decides which packs to merge so that a repository counts less toward a size limit or quota.
 
-Other merges wait for more packs, which a full repository cannot get. See rpc/edge/DESIGN.md,
-"Size limits and quotas". Must not know how packs are merged.
+Other merges wait for more packs, which a full repository cannot get. See rpc/edge/DESIGN.md, "Size
+limits and quotas".
 """
 
 from __future__ import annotations
@@ -67,7 +67,9 @@ class Shrinks:
     _missed: LRUCache[int, float] = dataclasses.field(default_factory=lambda: LRUCache(_TRIED_KEPT))
 
     async def harmless(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
-        """Returns merges that keep ages apart and leave shared packs alone. All of them may run."""
+        """Returns the merges without side effects: they combine only packs of similar age, and none
+        that forks share. All of them may run.
+        """
         candidates = self._leftovers if request.cause == "leftovers" else self._own
         packs = [pack for pack in await candidates(view) if not pack.is_shared]
         bound = await self._repacks.bound()
@@ -80,7 +82,8 @@ class Shrinks:
         return self._promising(shrinks)
 
     async def last_resorts(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
-        """Returns alternative merges for a refused write, the least harmful first.
+        """Returns costlier merges that could make room for a write that a limit refused; they are
+        alternatives, the least harmful first.
 
         They copy shared packs or postpone prunes. So each must make the repository count a tenth
         less than at the refusal, and there are none if it already does.

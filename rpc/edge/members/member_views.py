@@ -1,7 +1,4 @@
-"""Converts nodes, replicas and membership changes to the messages of quorepo.v1.
-
-Must not know where the statuses come from.
-"""
+"""Converts nodes, replicas and membership changes to the messages of quorepo.v1."""
 
 from __future__ import annotations
 
@@ -30,7 +27,9 @@ _KINDS: dict[int, str] = {
 
 
 def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
-    """Another node as it registered itself; `ready` is None when it does not answer."""
+    """Converts another node's registration to its status message; `ready` is None when it does not
+    answer.
+    """
     version, level, _ = Registration.decode(row.version)
     phase = "" if ready is None else (NodePhase.SERVING if ready else NodePhase.NOT_SERVING)
     return cluster_pb2.NodeStatus(
@@ -51,7 +50,9 @@ def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
 def add_level_waits(
     nodes: Iterable[cluster_pb2.NodeStatus], rows: Iterable[NodeRow], cluster_level: int
 ) -> None:
-    """Marks the members that keep the cluster from rising to their level."""
+    """Sets `level_wait` on each member that supports a higher feature level than the cluster's,
+    with the reason why it still holds the level back.
+    """
     waits = {row.name: Registration.decode(row.version).wait for row in rows}
     for node in nodes:
         if node.member in ("voter", "learner") and LEVEL_MIN < cluster_level < node.level:
@@ -187,7 +188,7 @@ def _membership(node: cluster_pb2.NodeStatus, status: core_pb2.CoreStatus) -> st
 def catch_up(
     group: core_pb2.CoreGroupStatus, replica: core_pb2.CoreReplicaStatus
 ) -> cluster_pb2.CatchUp:
-    """How far a replica is from what its group has committed."""
+    """Returns how far a replica is from what its group has committed."""
     own = replica.catch_up
     behind = max(0, group.commit_index - replica.match_index)
     message = cluster_pb2.CatchUp(
@@ -220,7 +221,7 @@ def catch_up(
 
 
 def group_message(status: core_pb2.CoreGroupStatus) -> cluster_pb2.GroupStatus:
-    """One group with its replicas, in order of their nodes."""
+    """Converts one Raft group's status to its message, with the replicas sorted by node."""
     return cluster_pb2.GroupStatus(
         group=status.group,
         leader=status.leader,

@@ -38,7 +38,7 @@ Change = Callable[[Sequence[MemberOf]], list[MemberOf]]
 
 
 def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> list[MemberOf]:
-    """The replicas of a group, in order of their nodes."""
+    """Returns the replicas of a group, in order of their nodes."""
     own = {
         view.replica_id: found
         for view in status.views
@@ -160,8 +160,9 @@ def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.Membershi
 
 
 def removal_way_out(status: core_pb2.CoreStatus) -> str:
-    """Returns advice on a running removal, with what the leaders say that it waits for. It cannot
-    be cancelled, because groups may have removed the replica already."""
+    """Returns advice for a node removal that is in progress, including what the leaders report that
+    it waits for. It cannot be cancelled, because groups may have removed the replica already.
+    """
     waits = sorted(
         {
             group.waits_for

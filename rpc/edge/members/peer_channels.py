@@ -1,7 +1,6 @@
 """Channels to the other nodes' public API: their health, and calls that one of them can answer.
 
-Owns how they are trusted, and when a caller's token may travel on them. Must not know what a call
-means.
+Owns how they are trusted, and when a caller's token may travel on them.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class PeerChannels:
         return next(filter(self._resolver.failure, hosts), "")
 
     def is_dns_stalled(self, addresses: list[str]) -> bool:
-        """Whether the lookups for all these addresses hang."""
+        """Returns whether the lookups for all these addresses hang."""
         return self._resolver.is_stalled(map(host_of, addresses))
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
@@ -223,7 +222,7 @@ class PeerChannels:
 
 
 def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    """The credential that a call came with; empty: none."""
+    """Returns the credential that a call came with; empty: none."""
     value = dict(context.invocation_metadata() or ()).get("authorization")
     return value if isinstance(value, str) else ""
 

@@ -113,7 +113,9 @@ def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> St
 
 
 def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
-    """Returns whether a lagging node may wait for a step that stops another voter."""
+    """Returns whether any node has a critical problem with its state, whose repair stops a voter
+    and may have to precede a lagging node's catch-up.
+    """
     kinds = (Kind.STATE_DAMAGED, Kind.STATE_DIFFERS)
     problems = (problem for node in nodes for problem in node.condition.state_problems)
     return any(one.kind in kinds and one.severity == "critical" for one in problems)

@@ -101,5 +101,5 @@ def timeline(check: HealthCheck) -> Timeline:
 
 
 def prose_and_commands(step: str) -> list[str]:
-    """The pieces of a next step; every second piece is a command."""
+    """Splits a problem's advice into alternating pieces of prose and commands."""
     return _COMMAND.split(step)

@@ -39,12 +39,13 @@ def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
 
 
 def place_of(head: bytes) -> bytes:
-    """Returns the `PATH:` at the start of a head; empty if it has none."""
+    """Returns the repository prefix `PATH:` of a comparison's head; empty if it has none."""
     return found[1] + b":" if (found := _ELSEWHERE.fullmatch(head)) else b""
 
 
 def with_head_at(path: str, text: bytes) -> bytes:
-    """Returns the comparison `BASE...PATH:REV` with another path."""
+    """Rewrites a comparison as `BASE...PATH:REV`, so that its head is in the
+    repository at `path`."""
     head = compared(text, b"")[1][1]
     return text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(place_of(head))
 
@@ -58,7 +59,9 @@ class Head(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A name of a pinned comparison that now means another commit, or none."""
+    """A name, in a comparison that is pinned to commit ids, that has since moved to another commit
+    or been deleted.
+    """
 
     name: bytes
     commit: bytes
@@ -75,7 +78,9 @@ class Ends(NamedTuple):
 
     @property
     def pin(self) -> str:
-        """The value of `?at=` that shows these commits, wherever the names point."""
+        """The value of `?at=` that pins the comparison to these commit ids, even if its branches
+        move.
+        """
         return f"{self.base.hex()}..{self.head.commit.hex()}"
 
 
@@ -147,7 +152,7 @@ class ComparedHeads:
         return Head(found.commit, other.path, JoinedView(own, other, found.commit))
 
     async def is_ref(self, page: RepositoryPage, name: bytes) -> bool:
-        """Whether a whole head is the name of a ref. Raises as `named`."""
+        """Returns whether a whole head is the name of a ref. Raises as `named`."""
         return is_ref(*await self._opened(page, name))
 
     async def _opened(self, page: RepositoryPage, name: bytes) -> tuple[RepositoryView, bytes]:

@@ -86,6 +86,7 @@ class Downloads:
         self._substituting: KeptAnswers[bool] = KeptAnswers(self.memory, _KEPT_BYTES)
 
     def routes(self) -> list[Route]:
+        """Returns the routes that `Site` registers."""
         endings = b".patch", b".diff"
         return [
             Route("raw", self.raw, is_file=True),
@@ -179,6 +180,7 @@ class Downloads:
             return await _sent(page, response, await anext(pieces), pieces)
 
     async def patch(self, page: RepositoryPage) -> web.StreamResponse:
+        """Serves a commit or a comparison as a `.patch` or `.diff` file."""
         view, api = page.view, self.api
         is_comparison, last = page.name == "compare", compared(page.rest, b"")[1][1]
         # The branch `fix.patch` has pages too.
@@ -217,6 +219,7 @@ class Downloads:
                 return await _sent(page, response, first, chunks)
 
     async def archive(self, page: RepositoryPage) -> web.StreamResponse:
+        """Serves the files of a commit as a tar, tar.gz or zip archive."""
         view = page.view
         if (asked := _ARCHIVE.fullmatch(page.rest)) is None:
             raise NotFound("an archive's URL must end in archive/REV.tar.gz, REV.zip or REV.tar")

@@ -51,6 +51,7 @@ class FilePages:
         self._blames: KeptAnswers[_Hunks] = KeptAnswers(self.memory, _KEPT_BYTES)
 
     def routes(self) -> list[Route]:
+        """Returns the routes that `Site` registers."""
         return [Route("blob", self.blob), Route("blame", self.blame)]
 
     async def blob(self, page: RepositoryPage) -> web.StreamResponse:

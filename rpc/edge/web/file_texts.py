@@ -67,11 +67,14 @@ class Text:
 
     @property
     def has_blame(self) -> bool:
-        """Whether the file is not empty, and its encoding lets git find the same lines."""
+        """Whether a blame can be shown: the file is not empty, and in its encoding git finds the
+        same lines as the page.
+        """
         return bool(self.content) and self.charset in ("utf-8", "")
 
     @property
     def lines(self) -> list[str]:
+        """The lines of the text, without their line ends."""
         return self.content.removesuffix("\n").split("\n") if self.content else []
 
 
@@ -88,14 +91,17 @@ class Code:
 
     @property
     def numbers(self) -> range:
+        """The numbers of the lines that are shown."""
         return range(self.first_line, self.first_line + len(self.lines))
 
     @property
     def has_cut_lines(self) -> bool:
+        """Whether any line was truncated."""
         return bool(self.cut_lines)
 
     @property
     def is_part(self) -> bool:
+        """Whether only a part of the file is shown."""
         return self.first_line > 1 or self.has_more
 
     @property
@@ -122,6 +128,7 @@ class Code:
 
 
 def is_markdown(spot: Spot) -> bool:
+    """Returns whether the entry has a Markdown file name, and is not a symbolic link."""
     return spot.entry.name.lower().endswith(MARKDOWN_ENDINGS) and spot.entry.mode != LINK_MODE
 
 
@@ -263,7 +270,9 @@ class FileTexts:
         files: list[FileDiff],
         merged: UnstoredTree | None,
     ) -> Colours:
-        """Highlights the page of a diff that `key` identifies, in the time that one file gets."""
+        """Returns the syntax highlighting for the page of a diff that `key` identifies, within the
+        CPU time allowed for one file.
+        """
         if (kept := self._colours.get(key)) is not None:
             return kept
         excerpts = await self._states.in_thread(lambda: excerpts_of(files))
@@ -279,7 +288,8 @@ class FileTexts:
         return colours
 
     async def document(self, spot: Spot, text: Text, link: Spot | None = None) -> Markup | None:
-        """Rendered Markdown. None for other files, and if no worker manages that in time.
+        """Returns a Markdown file rendered as HTML. None for other files, and if no worker manages
+        that in time.
 
         As on GitHub, relative URLs start at the symbolic `link` that led to the file.
         """

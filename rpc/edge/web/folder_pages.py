@@ -57,6 +57,7 @@ class FolderPages:
     api: ApiSection
 
     def routes(self) -> list[Route]:
+        """Returns the routes that `Site` registers."""
         return [Route("", self.tree), Route("tree", self.tree)]
 
     async def tree(self, page: RepositoryPage) -> web.StreamResponse:

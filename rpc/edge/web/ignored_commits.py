@@ -15,7 +15,8 @@ _FULL_ID = re.compile(rb"[0-9a-fA-F]{40}|[0-9a-fA-F]{64}")
 
 
 def ignored_commits(history: History, spot: Spot) -> list[bytes]:
-    """Returns the ids that the file lists in the spot's commit; none if it is too large.
+    """Returns the commit ids in `.git-blame-ignore-revs` at the commit that the page shows; none if
+    the file is too large.
 
     Lines without a full id are skipped. Reads packs.
     """

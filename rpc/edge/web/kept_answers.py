@@ -1,4 +1,5 @@
-"""Remembers what pages had to compute. Keys hold object ids, so no answer ever becomes wrong.
+"""Caches results that web pages compute. The keys contain object ids, so a result never becomes
+stale.
 
 A page looks here only after it has checked that the visitor may see the commit.
 """

@@ -36,6 +36,7 @@ class LfsPage:
     api: ApiSection
 
     def routes(self) -> list[Route]:
+        """Returns the routes that `Site` registers."""
         return [Route("lfs", self.lfs)]
 
     async def lfs(self, page: RepositoryPage) -> web.StreamResponse:

@@ -54,7 +54,9 @@ class Marks:
         }
 
     def url(self, spot: Spot, route: str, **query: str) -> str:
-        """Returns the URL of a page of the file at this place."""
+        """Returns the URL of another page of the same file, such as its blame, that keeps the
+        position in the file.
+        """
         return spot.url(route, None, **query, **self._place) + self._fragment
 
     def permalink(self, spot: Spot) -> str:

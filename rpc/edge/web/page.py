@@ -23,12 +23,14 @@ from quorepo.storage.errors import InvalidArgument
 
 
 def unquoted(raw: str) -> bytes:
-    """The bytes of a part of a URL. Names in a repository need not be UTF-8."""
+    """Returns the bytes of a part of a URL. Names in a repository need not be UTF-8."""
     return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))
 
 
 def is_browser(request: web.Request) -> bool:
-    """Whether a person opened this URL. Programs do not ask for XHTML; Java 17 asks for HTML."""
+    """Returns whether a person opened this URL. Programs do not ask for XHTML; Java 17 asks for
+    HTML.
+    """
     return "application/xhtml+xml" in request.headers.get("Accept", "")
 
 
@@ -46,7 +48,7 @@ class Page:
 
     @property
     def target(self) -> str:
-        """The path and query that were asked for, without the sub-path."""
+        """The requested path and query, without the URL prefix of `advertise.public_url`."""
         raw = self.request.rel_url.raw_path_qs.removeprefix(self.urls.kept)
         return quote(raw.encode("utf-8", "surrogateescape"), safe="/%?&=+")
 
@@ -62,15 +64,15 @@ class Page:
         return {unquoted(name): unquoted(value) for name, _, value in parts}
 
     def param_bytes(self, name: str) -> bytes:
-        """A value of the query; empty if there is none."""
+        """Returns a value of the query; empty if there is none."""
         return self._query.get(name.encode(), b"")
 
     def param(self, name: str, default: str = "") -> str:
-        """A value of the query as text."""
+        """Returns a value of the query as text."""
         return self.param_bytes(name).decode("utf-8", "replace") or default
 
     def number(self, name: str, default: int, maximum: int) -> int:
-        """A value of the query from 0 to `maximum`. Raises InvalidArgument."""
+        """Returns a value of the query from 0 to `maximum`. Raises InvalidArgument."""
         given = self.param_bytes(name)
         if not given:
             return default

@@ -1,4 +1,4 @@
-"""The branches and tags that the chooser of a page offers."""
+"""Lists the branches and tags for a web page's ref selector."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ _PRERELEASE = re.compile(rb"(?<=\d)[._]?(?=(?:dev|alpha|beta|pre|preview|rc)(?![
 
 
 async def ref_choices(states: States, view: RepositoryView) -> dict[str, list[tuple[bytes, bytes]]]:
-    """Returns (label, spelling in links) for the "branches" and "tags" of the ref chooser."""
+    """Returns the "branches" and "tags" for the ref selector, each as (label, revision to use in
+    links).
+    """
 
     def chosen() -> dict[str, list[tuple[bytes, bytes]]]:
         refs = view.encoded(_KEY, lambda shown: _first_refs(view, shown)).split()

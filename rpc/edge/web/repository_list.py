@@ -54,7 +54,9 @@ class RepositoryList:
         )
 
     async def leads_to_repository(self, identity: Identity, path: str) -> bool:
-        """Whether the path names, or named before a rename, a repository that the visitor reads."""
+        """Returns whether the path names, or named before a rename, a repository that the visitor
+        reads.
+        """
         await self._directory.confirm()
         resources = (self._directory.resource(path), self._directory.renamed_from(path))
         return any(
@@ -62,5 +64,5 @@ class RepositoryList:
         )
 
     async def has_any(self, identity: Identity, folder: str) -> bool:
-        """Whether the visitor may read a repository below the folder."""
+        """Returns whether the visitor may read a repository below the folder."""
         return any(await self._visible_repositories.readable_page(identity, "", 1, folder))

@@ -1,7 +1,5 @@
-"""Routes each web request, authenticates the user, and calls the page's handler inside a context.
-
-Must not know what a page shows.
-"""
+"""Routes each web request, authenticates the user, and calls the page's handler
+inside a context."""
 
 from __future__ import annotations
 

@@ -55,6 +55,7 @@ class Spot:
         )
 
     def permalink(self, route: str, **query: str) -> str:
+        """Returns the URL of a page for this entry, with the commit id in place of a ref name."""
         return self.page.url(route, self.commit.hex(), self.entry.path, **query)
 
     @property
@@ -74,7 +75,9 @@ class Spot:
         return "" if self.entry.mode == LINK_MODE else picture_type_of(self.entry.name)
 
     def at(self, history: History, path: bytes) -> Spot:
-        """Another entry of the same commit. Reads packs. Raises NotFound, InvalidArgument."""
+        """Returns the entry at another path of the same commit. Reads packs. Raises NotFound,
+        InvalidArgument.
+        """
         entry = objects.entry_at(history, self.root, path)
         size = history.size(entry.oid) if entry.type == BLOB else 0
         pointer, target = None, b""
@@ -85,7 +88,7 @@ class Spot:
         return dataclasses.replace(self, entry=entry, size=size, pointer=pointer, target=target)
 
     def as_pointer(self, history: History) -> Spot:
-        """This LFS file's pointer as an ordinary file. Reads packs."""
+        """Returns this LFS file's pointer as an ordinary file. Reads packs."""
         return dataclasses.replace(self, size=history.size(self.entry.oid), pointer=None)
 
     def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
@@ -111,12 +114,16 @@ class Spot:
         return spot, rest
 
     def followed(self, history: History) -> Spot | None:
-        """The entry that a symbolic link ends at, if the commit has it; any other entry itself."""
+        """Returns the entry that a symbolic link ends at, if the commit has it; any other entry
+        itself.
+        """
         spot, rest = self.resolved(history)
         return None if rest or spot.entry.mode == LINK_MODE else spot
 
     def submodule(self, history: History) -> Submodule | None:
-        """The repository of this entry, if `.gitmodules` names one that a browser can reach."""
+        """Returns the repository of this entry, if `.gitmodules` names one that a browser can
+        reach.
+        """
         return submodules(history, self.page, self.root).get(self.entry.path)
 
 

@@ -24,13 +24,13 @@ class Submodule(NamedTuple):
     is_here: bool  # in this cluster
 
     def below(self, route: str, commit: bytes, path: bytes) -> str:
-        """The URL of a path at a commit. For another server it has GitHub's form."""
+        """Returns the URL of a path at a commit. For another server it has GitHub's form."""
         root = self.url.rstrip("/").removesuffix("" if self.is_here else ".git")
         return f"{root}/{route}/{commit.hex()}/{quote(path)}".rstrip("/")
 
 
 def submodules(history: History, page: RepositoryPage, root: bytes) -> dict[bytes, Submodule]:
-    """The submodules of a commit's tree that a browser can reach, by their paths."""
+    """Returns the submodules of a commit's tree that a browser can reach, by their paths."""
     mode, oid = history.child(root, b".gitmodules") or (b"", b"")
     if not mode.startswith(b"100") or (size := history.size(oid)) > _MODULES_BYTES_MAX:
         return {}

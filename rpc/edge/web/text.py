@@ -23,7 +23,7 @@ _AGES = (
 
 
 def text(value: bytes | str) -> str:
-    """A name on one line, with every character visible."""
+    """Returns a name on one line, with every character visible."""
     return spelled_text(_decoded(value)).replace("\t", r"\x09").replace("\n", r"\x0a")
 
 
@@ -33,17 +33,23 @@ def lines(value: bytes | str) -> str:
 
 
 def field(value: bytes) -> str:
-    """The value of a hidden field, which the browser must send back as it is. It sends UTF-8."""
+    """Decodes the value of a hidden form field, which the browser must send back unchanged.
+    Browsers send UTF-8.
+    """
     return value.decode("utf-8", "replace")
 
 
 def name(value: bytes | str) -> Markup:
-    """Renders a path or a ref as `text` does, with its parts in order. It is not for attributes."""
+    """Renders a path or a ref as `text` does, and keeps right-to-left text from reordering its
+    components. It is not for attributes.
+    """
     return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
 
 
 def found_line(before: str, match: str, after: str, path: bytes) -> Markup:
-    """Renders a line of a file as `lines` does, with its parts in order and the match marked."""
+    """Renders a search result's line as `lines` does, with the match marked and right-to-left text
+    isolated.
+    """
     parts = [str(escape(lines(part))) for part in (before, match, after)]
     start = len(parts[0])
     html = with_mark(isolate_file(_decoded(path), "".join(parts)), start, start + len(parts[1]))
@@ -55,7 +61,7 @@ def _decoded(value: bytes | str) -> str:
 
 
 def short(oid: bytes | str) -> str:
-    """The start of an object id, which is raw or in hex."""
+    """Returns the start of an object id, which is raw or in hex."""
     return (oid if isinstance(oid, str) else oid.hex())[:_SHORT_ID]
 
 
@@ -70,7 +76,7 @@ def plural(number: int, one: str, many: str = "") -> str:
 
 
 def date(unix_s: float) -> str:
-    """The day in UTC, such as `26 Dec 2026`."""
+    """Returns the day in UTC, such as `26 Dec 2026`."""
     moment = _moment(unix_s)
     return "unknown date" if moment is None else f"{moment.day} {moment:%b %Y}"
 
@@ -82,7 +88,8 @@ def exact(unix_s: float) -> str:
 
 
 def age(unix_s: float) -> Markup:
-    """A `<time>` that says how long ago that was. A time in the future is shown as its day."""
+    """Returns a `<time>` that says how long ago that was. A time in the future is shown
+    as its day."""
     moment, passed_s = _moment(unix_s), time.time() - unix_s
     if moment is None:
         return Markup("unknown date")

@@ -10,8 +10,10 @@ Value = str | bytes | int | None
 
 
 def kept_prefix(request: web.Request, public_url: str) -> str:
-    """Returns the sub-path of `public_url` if the request still has it, as when a visitor follows
-    our links at the node's own address. Behind a balancer, that prefix is a repository folder."""
+    """Returns the URL prefix of `public_url` if the request's path still contains it, as when a
+    visitor follows our links at the node's own address. Behind a load balancer, that prefix is a
+    repository folder.
+    """
     public, path = urlsplit(public_url), request.rel_url.raw_path
     is_direct = request.host.lower() != public.netloc.lower() and not any(
         name.lower().startswith(("forwarded", "x-forwarded-")) for name in request.headers

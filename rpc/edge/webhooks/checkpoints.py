@@ -1,4 +1,6 @@
-"""Finds where webhooks resume, from their own cursors and the checkpoint of the idle ones."""
+"""Finds where each webhook resumes: at its own cursor, or at the shared checkpoint that covers idle
+webhooks.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,8 @@ from quorepo.rpc.edge.webhooks import records
 
 
 def newest(directory: Connection) -> Checkpoint:
-    """Returns the newest checkpoint, with webhooks added since among its exceptions.
+    """Returns the newest shared checkpoint of idle webhooks, with the webhooks added since then
+    listed as exceptions.
 
     It is empty if there is no usable one.
     """
@@ -34,8 +37,9 @@ def newest(directory: Connection) -> Checkpoint:
 def resumed(
     keys: list[tuple[str, str]], point: Checkpoint, storage: Connection, directory: Connection
 ) -> list[tuple[records.Webhook, WebhookState, Cursor, Cursor, bool]]:
-    """Returns each webhook, its saved state and cursor, where it resumes, and whether a cut of
-    the history took events before that."""
+    """Returns for each webhook its saved state and cursor, the cursor at which it resumes, and
+    whether earlier events were lost with deleted history.
+    """
     found, exceptions = [], set(point.exceptions)
     shared = continued(parsed(point.cursor), storage, directory) if point.cursor else None
     for webhook, packed, state in records.saved(directory, keys):

@@ -33,7 +33,7 @@ class Purged(NotFound):
 
 
 def delivery_of(due: Due) -> Delivery:
-    """A delivery as listings show it, before its first attempt."""
+    """Converts a pending delivery to the message that listings show before its first attempt."""
     return Delivery(
         id=due.id,
         event="push" if due.change else "repository",

@@ -1,6 +1,7 @@
-"""Runs the deliveries and saves their progress, while this node leads the directory.
+"""Sends webhook deliveries and saves their progress, while this node leads the directory's Raft
+group.
 
-Must not know what a request looks like. See rpc/edge/webhooks/DESIGN.md.
+See rpc/edge/webhooks/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ _MAY_STOP, _MAY_START = ("token remove", "key remove"), ("token add", "key add",
 
 
 class Dispatch:
-    """Runs the `Routing` of events to outboxes, and replicates their states and cursors.
+    """Routes events to each webhook's queue (`Routing`), and replicates the queues' states and
+    cursors.
 
     Only the leader of the directory's Raft group does this.
     """

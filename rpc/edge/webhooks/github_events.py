@@ -87,7 +87,9 @@ class GithubEvents:
         return _message("push", body)
 
     def other(self, view: RepositoryView | None, event: Event) -> Message | None:
-        """The `repository` event; None if GitHub has none of this kind."""
+        """Builds GitHub's `repository` event; returns None if GitHub has no such event for this
+        kind of change.
+        """
         if event.kind not in _ACTIONS:
             return None
         repository = self._repository(view, event.new_path or event.path, event.repository_id)

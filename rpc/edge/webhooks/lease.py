@@ -13,7 +13,8 @@ class LeaseExpired(Exception):
 
 
 class Lease:
-    """Pauses the deliveries of a leader that may be cut off. Lives in the edge's event loop.
+    """A short lease on sending webhooks, which pauses the deliveries of a leader that may be
+    partitioned. Lives in the edge's event loop.
 
     It expires by itself, so deliveries also pause if whatever renews it hangs.
     """

@@ -1,4 +1,5 @@
-"""Warnings of what a new webhook would silently not send, or send in vain."""
+"""Warns of likely mistakes in a new webhook, which would make it miss events or
+send useless ones."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ class Outbox:
 
     @property
     def repository_ids(self) -> set[str]:
-        """The repositories that its state can name."""
+        """Returns the ids of the repositories that have pending or recently finished deliveries."""
         return {*self._lanes, *(entry.repository_id for entry in self._finished)}
 
     def add(self, dues: list[Due]) -> None:
@@ -109,18 +109,20 @@ class Outbox:
                 self._lanes[key][0].append(due)
 
     def close(self) -> None:
-        """Ends its requests."""
+        """Cancels the running deliveries."""
         for _, task in self._lanes.values():
             task.cancel()
 
     def apply_skips(self) -> None:
-        """Ends the deliveries that were skipped, whatever they wait for."""
+        """Interrupts the running or waiting deliveries that an admin has skipped."""
         for key, interrupt in self._interrupts.items():
             if key in self._skips and not interrupt.expired():
                 interrupt.reschedule(0)
 
     def note_loss(self, cause: str, time_ms: int) -> None:
-        """Records lost events under a new id, so that a skip acknowledges no later loss."""
+        """Records that undelivered events were lost. The record gets a new id, so that skipping an
+        earlier loss does not acknowledge this one.
+        """
         why = f"{cause} took events that were not delivered"
         if why != self._lost.error or self._lost.id in self._skips:
             log.error("webhook lost events", extra=fields(webhook=self.webhook.id, cause=cause))

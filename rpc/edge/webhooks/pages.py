@@ -41,7 +41,9 @@ class Item(NamedTuple):
 
     @property
     def scopes(self) -> frozenset[str]:
-        """The scopes that covered its repository when it happened."""
+        """The webhook scopes (repository id and parent folders) that covered the event's repository
+        at that time.
+        """
         key, paths = self.event.repository_id, (self.event.old_path, self.event.new_path)
         resources = (Resource(path, key) for path in (self.path_then, *paths) if path)
         return frozenset(
@@ -49,7 +51,9 @@ class Item(NamedTuple):
         )
 
     def concerns(self, webhook: Webhook) -> bool:
-        """Whether an event in one of a webhook's scopes happened while the webhook was on it."""
+        """Returns whether the event happened in one of the webhook's scopes while the webhook had
+        that scope; a folder move changes scopes.
+        """
         return not webhook.stored.spans or any(
             span.scope in self.scopes
             and (not span.since or self._is_after(parsed(span.since)))
@@ -115,13 +119,13 @@ class Pages:
         self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
 
     async def stream(self) -> EventStream:
-        """A stream whose cursor is at the end of the history."""
+        """Returns a stream whose cursor is at the end of the history."""
         stream = self._new(WatchRequest(), "", lambda: _READS_ALL)
         await stream.begin()
         return stream
 
     async def continued(self, stream: EventStream, cursor: Cursor) -> tuple[Cursor, bool]:
-        """Returns the nearest valid cursor, and whether a cut of the history lies in between."""
+        """Returns the nearest valid cursor, and whether history between the two was deleted."""
         return await stream.read(partial(continued, cursor))
 
     async def after(self, stream: EventStream, start: Cursor) -> Page:
@@ -149,7 +153,9 @@ class Pages:
         )
 
     async def erased(self, page: Page) -> list[Item]:
-        """The page's changes of refs that a purge has emptied."""
+        """Returns the page's ref events whose details were erased because their repository was
+        purged.
+        """
         empty = [
             item
             for item in page.items
@@ -159,7 +165,7 @@ class Pages:
         return [item for item in empty if item.event.repository_id in purged]
 
     def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
-        """The deliveries of an event that the webhook's scope covers."""
+        """Yields the deliveries of an event that the webhook's scope covers."""
         event, stored = item.event, webhook.stored
         # A webhook of another scope may have the same id, and its skips must not count here.
         # The first scope is used, so that a folder's move changes no delivery's id.

@@ -1,4 +1,4 @@
-"""Holds requests back while their receiver's window is full, and adapts it to their outcomes."""
+"""Limits concurrent requests to each webhook receiver, and adapts the limit to their outcomes."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ class ResizableSemaphore:
 
 
 class Receiver:
-    """The window of one receiver, as slots. Lives in the edge's event loop."""
+    """Enforces the adaptive concurrency limit (`Window`) of one webhook receiver with semaphores.
+    Lives in the edge's event loop.
+    """
 
     def __init__(self, window: Window, metrics: EdgeMetrics) -> None:
         self._window = window
@@ -72,7 +74,8 @@ class Receiver:
 
     @contextlib.contextmanager
     def observe(self, webhook_id: str, *, is_retry: bool) -> Iterator[None]:
-        """Adapts the window to the request in the block, whose caller holds a slot.
+        """Observes the outcome of the request in the `with` block, and adapts the concurrency
+        limit. The caller holds a slot.
 
         Only NotDelivered counts as the receiver's failure.
         """

@@ -1,4 +1,4 @@
-"""Webhooks as the directory stores them, and what their saved states say."""
+"""Reads webhooks and their saved delivery states from the directory's database."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Webhook:
 
     @property
     def scopes(self) -> list[str]:
-        """The scopes that it has been on, the oldest first."""
+        """The scopes (folders or a repository id) that the webhook has had, the oldest first."""
         return [span.scope for span in self.stored.spans] or [self.scope]
 
 
 def shown_url(stored: StoredWebhook) -> str:
-    """The URL without its query, which may hold a token."""
+    """Returns the URL without its query, which may hold a token."""
     url, _, query = stored.url.partition("?")
     return url + HIDDEN_QUERY if query else url
 
@@ -55,7 +55,7 @@ def stored_keys(connection: Connection, limit: int = -1) -> list[Key]:
 
 
 def scopes_of(connection: Connection, name: str) -> list[str]:
-    """The scope of the webhook with this id."""
+    """Returns the scope of the webhook with this id."""
     query = "SELECT scope FROM policies WHERE kind = ? AND name = ?"
     return [scope for (scope,) in connection.execute(query, (WEBHOOK, name))]
 
@@ -63,7 +63,7 @@ def scopes_of(connection: Connection, name: str) -> list[str]:
 def listed(
     connection: Connection, path: str, after: tuple[str, str], limit: int
 ) -> list[tuple[str, str, str]]:
-    """Path, scope and id of the webhooks on a path and below it, in the order of paths and ids."""
+    """Returns (path, scope, id) of the webhooks on a path and below it, sorted by path and id."""
     start = path.removeprefix("/") if path.endswith("/") else None
     scopes = scopes_below(connection, path, WEBHOOK)
     narrowed = "" if scopes is None else "AND scope IN (SELECT value FROM json_each(?1))"
@@ -76,7 +76,7 @@ def listed(
 
 
 def skipped(connection: Connection) -> list[str]:
-    """The ids of the deliveries that admins gave up."""
+    """Returns the ids of the deliveries that admins have skipped."""
     check_rows(connection, "policies", WEBHOOK_SKIP)
     rows = connection.execute("SELECT name FROM policies WHERE kind = ?", (WEBHOOK_SKIP,))
     return [name.partition("/")[2] for (name,) in rows]
@@ -104,20 +104,24 @@ def saved(
 
 
 def encoded(state: WebhookState) -> bytes:
-    """Serializes a state, with a mark at its start if `notable_states` can leave it out."""
+    """Serializes a delivery state, with a leading flag if it has only finished deliveries, so that
+    `notable_states` can skip it.
+    """
     is_routine = [field.name for field, _ in state.ListFields()] in ([], ["finished"])
     return WebhookState(is_routine=is_routine).SerializeToString() + state.SerializeToString()
 
 
 def notable_states(connection: Connection) -> list[tuple[str, str, WebhookState]]:
-    """Returns path, id and state of the webhooks that may have more than finished deliveries."""
+    """Returns (path, id, state) of the webhooks whose saved state may hold more than finished
+    deliveries, such as pending or failed ones.
+    """
     query = f"SELECT {_PATH}, name, record FROM {_WITH_PATHS} {NOTABLE_WEBHOOKS}"  # noqa: S608
     rows = sorted(connection.execute(query))
     return [(path, name, WebhookState.FromString(record)) for path, name, record in rows]
 
 
 def waiting_since(connection: Connection) -> list[int]:
-    """The time of the oldest undelivered event of each webhook that has one."""
+    """Returns the time of the oldest undelivered event of each webhook that has one."""
     if not has_format(connection, ACCESS_FORMAT):
         return []
 
@@ -129,7 +133,7 @@ def waiting_since(connection: Connection) -> list[int]:
 
 
 def stuck(connection: Connection, now_ms: int) -> list[str]:
-    """The webhooks that need an admin, as health names them."""
+    """Returns the webhooks that need an admin, as health names them."""
     skips = set(skipped(connection))
     return [
         f"{name} on {path or 'a deleted repository, with / as its PATH'} ({why})"
@@ -139,7 +143,7 @@ def stuck(connection: Connection, now_ms: int) -> list[str]:
 
 
 def problem_of(state: WebhookState, skips: Container[str], now_ms: int) -> str:
-    """Why a webhook needs an admin; empty if it does not."""
+    """Returns why a webhook needs an admin; empty if it does not."""
     if state.stopped:
         return state.stopped
     if state.lost.id and state.lost.id not in skips:

@@ -26,7 +26,8 @@ _LOADED_AT_ONCE = 200
 
 
 class Routing:
-    """The outboxes of one term as the sender.
+    """Distributes events to the webhooks' queues (outboxes), during one term of this node as
+    leader.
 
     Those that are up to date share the cursor `head`, and cost nothing until an event concerns
     them. Those in `behind` read from their own cursors.
@@ -60,7 +61,9 @@ class Routing:
         return box in self._by_scope.keys_of
 
     def cursor_of(self, box: Outbox) -> Cursor:
-        """Brings an outbox's `read_to` up to date, and returns where a new leader must resume."""
+        """Returns the cursor at which a new leader must resume this outbox, after updating the
+        outbox's `read_to`.
+        """
         if box not in self.behind:
             box.read_to = later(box.read_to, self.head)
         return box.cursor

@@ -12,7 +12,7 @@ _ENCODED = b"whsec_"
 
 
 def signing_key(secret: bytes) -> bytes:
-    """The key of Standard Webhooks. Raises InvalidArgument."""
+    """Returns the key of Standard Webhooks. Raises InvalidArgument."""
     if not secret.startswith(_ENCODED):
         return secret
     text = secret.removeprefix(_ENCODED).rstrip(b"=")

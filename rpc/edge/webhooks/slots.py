@@ -52,8 +52,9 @@ class DeliverySlots:
     async def take(
         self, webhook: Webhook, receiver: Receiver, path: str, failures: int
     ) -> AsyncIterator[None]:
-        """Holds a slot of each bound, for an event of the repository at `path`. The narrowest comes
-        first, so a waiter holds no wider one.
+        """Holds a slot under each concurrency limit (webhook, folder, receiver, owner, node) for
+        one delivery about the repository at `path`. The narrowest comes first, so a waiter holds no
+        wider one.
 
         `failures` says how often the receiver has failed this delivery.
         """

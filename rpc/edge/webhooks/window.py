@@ -5,7 +5,7 @@ time cause retries, which keep it overloaded. The window grows while answers are
 after failures, as TCP's does (RFC 5681).
 
 Retries have a smaller window inside it, and their failures shrink only that one. So events that
-always fail do not slow down the others. Must not know about clocks, tasks or HTTP.
+always fail do not slow down the others.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class Outcome(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Window:
-    """The concurrency that a receiver is trusted with. A fraction counts towards the next slot."""
+    """The adaptive limit on concurrent requests to one webhook receiver, like TCP's congestion
+    window. A fraction counts towards the next slot.
+    """
 
     size_max: int
     size: float = _FIRST_SIZE
@@ -52,7 +54,7 @@ class Window:
         return max(1, min(int(self.retry_size), self.slots - 1))
 
     def after(self, outcome: Outcome) -> Window:
-        """Returns the window that follows from one more request."""
+        """Returns the limit, grown or shrunk according to the outcome of one request."""
         if outcome.is_delivered:
             return self._grown(outcome)
         if outcome.is_retry:

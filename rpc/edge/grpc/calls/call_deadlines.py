@@ -9,8 +9,9 @@ _ANSWER_SHARE_MAX = 0.1
 
 
 def time_left_s(context: Context, at_most_s: float) -> float:
-    """How long the call may still work: the client's deadline less a margin, at most
-    `at_most_s`."""
+    """Returns how long the call may still work: the client's deadline less a margin, at most
+    `at_most_s`.
+    """
     remaining = context.time_remaining()
     if remaining is None:
         return at_most_s

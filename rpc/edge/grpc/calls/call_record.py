@@ -1,6 +1,6 @@
 """Describes a call of the public API for the record of changes (`rpc/edge/request/record.py`).
 
-Owns the fields of requests and answers that the record shows. Must not know how a change is made.
+Owns the fields of requests and answers that the record shows.
 """
 
 from __future__ import annotations
@@ -207,7 +207,9 @@ def _add_pack_change(
 
 @functools.lru_cache(maxsize=4096)
 def address_of(peer: str) -> str:
-    """The client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`, `ipv6:%5B::1%5D:1`."""
+    """Returns the client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`,
+    `ipv6:%5B::1%5D:1`.
+    """
     kind, _, place = peer.partition(":")
     if kind not in ("ipv4", "ipv6"):
         return peer

@@ -1,7 +1,7 @@
 """Converts a QuorepoError into what a gRPC client gets: a google.rpc.Status with typed details.
 
-Owns the mapping. Must not know services. Source: AIP-193; the reasons are those of
-`quorepo.storage.errors` and of the classes below.
+Owns the mapping. Source: AIP-193; the reasons are those of `quorepo.storage.errors` and of the
+classes below.
 """
 
 from __future__ import annotations

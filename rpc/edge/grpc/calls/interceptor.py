@@ -1,9 +1,9 @@
 """Wraps every public call with authentication, error mapping and metrics.
 
 Owns authentication, retries, error mapping and the record of changes, so a service only raises
-QuorepoError. Must not know what any service does. Health needs no credential: a load balancer has
-none, and it tells no more than whether this node serves. Nor does reflection, which is there on
-loopback only (`rpc/edge/grpc/transport/grpc_server.py`).
+QuorepoError. Health needs no credential: a load balancer has none, and it tells no more than
+whether this node serves. Nor does reflection, which is there on loopback only
+(`rpc/edge/grpc/transport/grpc_server.py`).
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ _HEADER_TIMEOUT_S = 10
 
 
 def caller() -> Identity:
-    """Who makes the call that is being served; only inside a service method."""
+    """Returns who makes the call that is being served; only inside a service method."""
     ctx = current_request()
     assert ctx is not None
     return ctx.identity
@@ -197,7 +197,7 @@ class Methods(grpc.GenericRpcHandler):
         self._watches = Shares(api.watchers_max + api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """The handler of a call."""
+        """Returns the handler of a call."""
         path = handler_call_details.method
         return self.passed_on.get(path) or self._handlers.get(path)
 
@@ -206,7 +206,8 @@ class Methods(grpc.GenericRpcHandler):
         return self._handlers[path]
 
     def note_message(self, data: bytes) -> None:
-        """Counts the running stream as a download until its end, if this message is large.
+        """Marks the running stream as a download until it ends, if this message is large; a
+        shutdown delays its GOAWAY for downloads.
 
         After a GOAWAY, gRPC closes the socket with the last call, and a slow client loses the rest.
         """
@@ -542,7 +543,9 @@ def _release_frames(error: BaseException | None) -> None:
 
 
 def end_after_answer(change: Change | None) -> None:
-    """Ends a record, if there is one: the line is written once the answer is on its way."""
+    """Schedules the call's audit record, if it has one, to be finished and logged after the
+    response is sent.
+    """
     if change is not None:
         asyncio.get_running_loop().call_soon(_finish_record, change)
 
@@ -645,7 +648,9 @@ class Requests:
 
 
 async def named_repository(request: Any) -> str:
-    """The path that a call names, for a guest's login; of a batch, the first path. Empty: none."""
+    """Returns the repository path in a request, or the first one of a batch, for authentication by
+    a login callback; empty if there is none.
+    """
     if isinstance(request, Requests):
         request = getattr(await request.first(), "header", None)
     request = next(iter(getattr(request, "requests", ())), request)

@@ -1,4 +1,6 @@
-"""Computes a call's request digest from its messages, and knows what a retry may change in them."""
+"""Computes a digest of a call's request messages, to recognize retries, ignoring the fields that a
+retry may change.
+"""
 
 from __future__ import annotations
 

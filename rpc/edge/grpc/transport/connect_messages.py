@@ -44,7 +44,7 @@ _UNDECODABLE = (
 
 
 def envelope(flags: int, data: bytes) -> bytes:
-    """One frame of a stream."""
+    """Encodes one frame of a Connect stream."""
     return _PREFIX.pack(flags, len(data)) + data
 
 
@@ -72,7 +72,7 @@ class Codec(HttpBody):
         self.hint = self.mistake = ""
 
     def document(self, message: Message) -> dict[str, Any]:
-        """A message in the client's form of JSON."""
+        """Returns a message in the client's form of JSON."""
         return (api_json.to_document if self._is_text else json_format.MessageToDict)(message)
 
     async def encoded(self, kind: Any, answer: bytes) -> bytes:

@@ -1,6 +1,6 @@
 """The public gRPC server of a node: all services, health and reflection on one port.
 
-Owns the server's options and what health says. Must not know what a service does.
+Owns the server's options and what health says.
 """
 
 from __future__ import annotations
@@ -112,7 +112,8 @@ class GrpcServer:
         self._retire(self._server)
 
     async def stop(self, grace_s: float) -> None:
-        """Tells health at once, lets running calls end within `grace_s`, then closes.
+        """Reports the server as not serving to health checks, lets running calls finish within
+        `grace_s`, and closes it.
 
         Pushes and fetches get longer, unless `grace_s` is 0.
         """

@@ -57,7 +57,8 @@ def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
 def keep_unnamed(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> None:
-    """Keeps the old audience and token life of an issuer with a URL, unless they are given.
+    """Carries over the old audience and token lifetime of an issuer with a URL, unless the request
+    sets them.
 
     Such an issuer is replaced for each new key.
     """
@@ -67,7 +68,9 @@ def keep_unnamed(
 
 
 def set_login(issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer) -> None:
-    """Sets the given or else the old settings for single sign-on. Raises InvalidArgument."""
+    """Sets an issuer's single sign-on settings from the request, or else from the old issuer.
+    Raises InvalidArgument.
+    """
     for name in ("client_id", "scopes", "name_claim"):
         source = given if given.HasField(name) else old  # a given empty value clears the setting
         value = getattr(source, name).strip()
@@ -103,8 +106,9 @@ def set_login(issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_p
 def dropped_limits(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> str:
-    """Formats the old settings that a request omits, where the default would accept other tokens
-    or allow them more; empty if there are none."""
+    """Describes the issuer's old restrictions that a request omits, where the default would be more
+    permissive; empty if there are none.
+    """
     dropped = []
     if not given.audience and issuer.audience != old.audience:
         dropped.append(f"audience {old.audience!r}")
@@ -118,7 +122,9 @@ def dropped_limits(
 def unnamed_changes(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> list[str]:
-    """A warning for each setting that a replacement changes although its request left it out."""
+    """Returns a warning for each setting that a replacement changes although its request left it
+    out.
+    """
     return [
         f"{name} was not given, and changed from {getattr(old, name)} to {getattr(issuer, name)}"
         for name in ("life_max_s", "discovers")

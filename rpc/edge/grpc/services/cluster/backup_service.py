@@ -41,6 +41,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
     async def GetBackupStatus(
         self, request: backup_pb2.GetBackupStatusRequest, context: Context
     ) -> backup_pb2.GetBackupStatusResponse:
+        """Returns the backup's status, with more detail for an admin."""
         guard = self._guard
         await guard.authorize("read")
         if guard.may(caller(), "admin"):
@@ -51,6 +52,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
     async def BackupNow(
         self, request: backup_pb2.BackupNowRequest, context: Context
     ) -> backup_pb2.BackupNowResponse:
+        """Requests a backup, and waits until it is complete."""
         await self._guard.authorize("admin")
         config = self._config
         if not config.backup.url:

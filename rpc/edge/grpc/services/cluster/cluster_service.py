@@ -77,7 +77,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetStatus(
         self, request: cluster_pb2.GetStatusRequest, context: Context
     ) -> cluster_pb2.GetStatusResponse:
-        """The cluster as this node sees it. Works without a leader, and without a core."""
+        """Returns the cluster as this node sees it. Works without a leader, and without a core."""
         await self._guard.authorize("read")
         return await self._status(context, this_node_only=request.this_node_only)
 
@@ -132,6 +132,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListJoinTokens(
         self, request: cluster_pb2.ListJoinTokensRequest, context: Context
     ) -> cluster_pb2.ListJoinTokensResponse:
+        """Lists the tokens with which new nodes may join."""
         await self._guard.authorize("admin")
         rows = await self._members.join_tokens()
         now_ms = time.time_ns() // 1_000_000
@@ -142,6 +143,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def RevokeJoinToken(
         self, request: cluster_pb2.RevokeJoinTokenRequest, context: Context
     ) -> cluster_pb2.RevokeJoinTokenResponse:
+        """Revokes an unused join token."""
         await self._guard.authorize("admin")
         row = await self._members.revoke(
             request.id, MemberRequest(caller().user, request.request_id)
@@ -154,6 +156,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListNodes(
         self, request: cluster_pb2.ListNodesRequest, context: Context
     ) -> cluster_pb2.ListNodesResponse:
+        """Lists the nodes, with any running membership change."""
         await self._guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         response = cluster_pb2.ListNodesResponse(nodes=status.nodes, level=status.level)
@@ -167,6 +170,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetNode(
         self, request: cluster_pb2.GetNodeRequest, context: Context
     ) -> cluster_pb2.GetNodeResponse:
+        """Returns one node's status and its replicas."""
         await self._guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
@@ -185,6 +189,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def AddNode(
         self, request: cluster_pb2.AddNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
+        """Begins to add a node to the cluster."""
         asked = await self._asked(request)
         return await self._answer(
             await self._members.add(request.node, request.peer_address, request.keep_learner, asked)
@@ -193,24 +198,28 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def PromoteNode(
         self, request: cluster_pb2.PromoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
+        """Promotes a learner to a voter."""
         asked = await self._asked(request)
         return await self._answer(await self._members.set_vote(request.node, asked, votes=True))
 
     async def DemoteNode(
         self, request: cluster_pb2.DemoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
+        """Demotes a voter to a learner."""
         asked = await self._asked(request)
         return await self._answer(await self._members.set_vote(request.node, asked, votes=False))
 
     async def RemoveNode(
         self, request: cluster_pb2.RemoveNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
+        """Begins to remove a node from the cluster."""
         asked = await self._asked(request)
         return await self._answer(await self._members.remove(request.node, asked))
 
     async def ReplaceNode(
         self, request: cluster_pb2.ReplaceNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
+        """Begins to replace a member that comes back with an empty disk."""
         asked = await self._asked(request)
         return await self._answer(
             await self._members.replace(request.node, request.peer_address, asked)
@@ -219,6 +228,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetMembershipChange(
         self, request: cluster_pb2.GetMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
+        """Returns a membership change, with its progress if it is running."""
         await self._guard.authorize("read")
         row = await self._members.change(_change_id(request.change_id))
         return change_message(row, None if row.ended else await self._core_status(context))
@@ -226,6 +236,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListMembershipChanges(
         self, request: cluster_pb2.ListMembershipChangesRequest, context: Context
     ) -> cluster_pb2.ListMembershipChangesResponse:
+        """Lists the newest membership changes and Raft configurations."""
         await self._guard.authorize("read")
         limit = min(request.limit or _HISTORY_DEFAULT, HISTORY_ROWS_MAX)
         rows, found = await self._members.history(limit)
@@ -237,6 +248,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CancelMembershipChange(
         self, request: cluster_pb2.CancelMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
+        """Cancels a running membership change."""
         await self._guard.authorize("admin")
         asked = MemberRequest(caller().user, request.request_id)
         row = await self._members.cancel(_change_id(request.change_id), asked)
@@ -245,11 +257,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def DrainNode(
         self, request: cluster_pb2.DrainNodeRequest, context: Context
     ) -> cluster_pb2.DrainNodeResponse:
+        """Marks a node as draining, to prepare for stopping it."""
         return await self._drain(request, context, draining=True)
 
     async def UndrainNode(
         self, request: cluster_pb2.UndrainNodeRequest, context: Context
     ) -> cluster_pb2.DrainNodeResponse:
+        """Clears a node's draining mark."""
         return await self._drain(request, context, draining=False)
 
     async def _drain(
@@ -269,6 +283,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def TransferLeader(
         self, request: cluster_pb2.TransferLeaderRequest, context: Context
     ) -> cluster_pb2.TransferLeaderResponse:
+        """Transfers the Raft leadership of one group, or of all."""
         await self._guard.authorize("admin")
         groups = [request.group] if request.HasField("group") else []
         asked = MemberRequest(caller().user, dry_run=request.dry_run)
@@ -278,6 +293,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def Verify(
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
+        """Starts the verification of every node's packs, or reports its progress."""
         await self._guard.authorize("admin")
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
         return verification_message(await self._core.verify(request.start, timeout_s))
@@ -307,6 +323,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def FinishUpgrade(
         self, request: cluster_pb2.FinishUpgradeRequest, context: Context
     ) -> cluster_pb2.FinishUpgradeResponse:
+        """Raises the cluster's feature level after all nodes were upgraded."""
         await self._guard.authorize("admin")
         status = await self._status(context, this_node_only=False)
         asked = MemberRequest(caller().user, dry_run=request.dry_run)

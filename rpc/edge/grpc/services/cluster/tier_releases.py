@@ -1,4 +1,5 @@
-"""The cluster's side of `quorepo tier expire`, the command that deletes files from the tier.
+"""The server side of `quorepo tier expire`, the command that deletes unneeded files from cold
+storage.
 
 The command first lists which files the state still needs. It then asks to *release* the others:
 a log entry removes the rows of those that are still unneeded when it is applied. The command may
@@ -46,6 +47,9 @@ class TierReleases:
         return int(min(self._storage.retired_retention_s * 1000, 2**62))
 
     async def list_files(self, request: pb.ListTierFilesRequest) -> pb.ListTierFilesResponse:
+        """Returns a page of the files in cold storage, split into those still needed and those that
+        may be released.
+        """
         after = _name(request.page_token) if request.page_token else b""
         answer = pb.ListTierFilesResponse(place=await self._place())
 
@@ -66,7 +70,9 @@ class TierReleases:
     async def release(
         self, request: pb.ReleaseTierFilesRequest, command: log_pb2.Command
     ) -> pb.ReleaseTierFilesResponse:
-        """Proposes to release tier files, and returns those released. Fills in `command`."""
+        """Proposes to release files in cold storage for deletion, and returns those that were
+        released. Fills in `command`.
+        """
         if len(request.files) > _RELEASED_MAX:
             raise InvalidArgument(f"one call releases at most {_RELEASED_MAX} files")
         names, place = [_name(one) for one in request.files], await self._place()

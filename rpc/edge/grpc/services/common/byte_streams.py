@@ -1,7 +1,6 @@
 """Streams of bytes inside gRPC messages: a header first, chunks, and a digest last.
 
-Owns the order of the messages and their bounds, in both directions. Must not know any service, or
-what the bytes mean.
+Owns the order of the messages and their bounds, in both directions.
 """
 
 from __future__ import annotations
@@ -110,7 +109,7 @@ class StreamReply:
         return self._digest.digest()
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """What was written, in pieces of at most `CHUNK_BYTES_MAX`."""
+        """Yields what was written, in pieces of at most `CHUNK_BYTES_MAX`."""
         while (piece := await self._pieces.get()) is not None:
             self._digest.update(piece)
             self.size_bytes += len(piece)

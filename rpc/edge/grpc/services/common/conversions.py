@@ -1,6 +1,6 @@
 """Converts between quorepo.v1 and our own types: revisions, ref names, ids, pages, deadlines.
 
-Must not know any service. What a client sent wrong is an InvalidArgument that names the field.
+What a client sent wrong is an InvalidArgument that names the field.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _QUERY_DIGEST_BYTES = 8
 
 
 def revision_message(view: RepositoryView) -> common_pb2.Revision:
-    """The revision that a view shows."""
+    """Returns the revision that a view shows."""
     return common_pb2.Revision(incarnation=view.row.incarnation, counter=view.row.counter)
 
 
@@ -51,7 +51,7 @@ def ref_name(name: bytes, prefix: bytes, limits: StorageLimits, *, is_new: bool 
 
 
 def branch_name(name: bytes, limits: StorageLimits, *, is_new: bool = False) -> bytes:
-    """The full name of a branch. Raises as `ref_name`."""
+    """Returns the full name of a branch. Raises as `ref_name`."""
     return ref_name(name, b"refs/heads/", limits, is_new=is_new)
 
 
@@ -63,7 +63,7 @@ def object_format_message(object_format: ObjectFormat) -> common_pb2.ObjectForma
 
 
 def object_format_of(value: int) -> ObjectFormat | None:
-    """The object format that a client asked for; None when it did not say.
+    """Returns the object format that a client asked for; None when it did not say.
 
     Raises:
         InvalidArgument: a number that this version does not know.
@@ -78,14 +78,14 @@ def object_format_of(value: int) -> ObjectFormat | None:
 
 
 def timestamp(unix_ms: int) -> Timestamp:
-    """A moment as the API shows it."""
+    """Returns a moment as the API shows it."""
     message = Timestamp()
     message.FromMilliseconds(unix_ms)
     return message
 
 
 def page_size(asked: int, default: int, at_most: int) -> int:
-    """How many rows a page gets; more than `at_most` is cut, as AIP-158 wants.
+    """Returns how many rows a page gets; more than `at_most` is cut, as AIP-158 wants.
 
     Raises:
         InvalidArgument: negative.
@@ -111,11 +111,11 @@ class PageKey:
         self._digest = digest[:_QUERY_DIGEST_BYTES]
 
     def token(self, key: bytes) -> str:
-        """An opaque token for the page after `key`."""
+        """Returns an opaque token for the page after `key`."""
         return base64.urlsafe_b64encode(self._digest + key).decode("ascii")
 
     def key(self, token: str) -> bytes:
-        """The key inside a token; empty for the first page.
+        """Returns the key inside a token; empty for the first page.
 
         Raises:
             InvalidArgument: not a token, or one of another query.

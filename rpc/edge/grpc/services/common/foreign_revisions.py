@@ -1,4 +1,6 @@
-"""Opens the revision of another repository that a request names in its field `foreign`."""
+"""Opens a revision of a second repository, such as a fork, which a request names in its field
+`foreign`.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +41,16 @@ def _start(destination: Any) -> list[bytes]:
 
 
 def page_fields(request: Any) -> tuple[str, ...]:
-    """The field of a page token that keeps the foreign revision, if the request has one."""
+    """Returns the extra page token field that pins the revision of a second repository, if the
+    request names one.
+    """
     return ("foreign",) if request.HasField("foreign") else ()
 
 
 def page_start(view: RepositoryView) -> dict[str, Any]:
-    """Returns the first fields of a page token: offset 0, and the foreign revision's id if any."""
+    """Returns the initial fields of a page token: offset 0, and the id of the second repository's
+    revision, if any.
+    """
     return {"offset": 0} | ({"foreign": view.foreign.oid.hex()} if view.foreign else {})
 
 
@@ -110,5 +116,5 @@ class ForeignRevisions:
 
 
 def has_foreign(request: Any) -> bool:
-    """Whether the request names a revision of another repository."""
+    """Returns whether the request names a revision of another repository."""
     return hasattr(request, "foreign") and request.HasField("foreign")

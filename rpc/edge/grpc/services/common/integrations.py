@@ -1,4 +1,6 @@
-"""Finds the callbacks, webhooks and mirrors that act in users' names, and tells which stop."""
+"""Finds integrations (callbacks, webhooks and mirrors), which act with their owners' rights, and
+reports those that have stopped.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +104,9 @@ class Integrations:
         return await self._find(lambda state: self._by_owner.find(state, {user}))
 
     async def rules_naming(self, names: set[str]) -> list[tuple[str, PolicyRow]]:
-        """Returns (path, rule) for all rules that may have one of these names, on any path."""
+        """Returns (path, rule) for all rules, on any path, that may mention one of these user or
+        group names.
+        """
         rows = await self._directory.many_rows(
             lambda state: policies_with_paths(state, RULE, self._by_owner.scopes(state, names))
         )
@@ -156,7 +160,9 @@ class Integrations:
         )
 
     def stopped(self, found: Sequence[Found], banned: Resource | None = None) -> list[str]:
-        """Returns a warning for each stopped integration, even if it stops only at `banned`."""
+        """Returns a warning for each integration that has stopped, or that stops for the resource
+        `banned`.
+        """
         warnings = []
         for one in found:
             if one.path and (why := self._problem(one, banned)):

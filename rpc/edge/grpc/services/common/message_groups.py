@@ -1,7 +1,4 @@
-"""Batches the small messages of a stream, because a send costs more than their content.
-
-Must not know any service.
-"""
+"""Batches the small messages of a stream, because a send costs more than their content."""
 
 from __future__ import annotations
 

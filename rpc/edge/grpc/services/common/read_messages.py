@@ -1,7 +1,4 @@
-"""What several read services have in common: commits and changes as messages, paths, page keys.
-
-Must not know any service.
-"""
+"""What several read services have in common: commits and changes as messages, paths, page keys."""
 
 from __future__ import annotations
 
@@ -59,7 +56,8 @@ _SECONDS_MIN, _SECONDS_MAX = -62_135_596_800, 253_402_300_799
 
 
 def read_timeout_s(api: ApiSection, context: Context) -> float:
-    """How long a read may keep a worker: the client's deadline, at most api.read_timeout_s."""
+    """Returns how long a read may keep a worker: the client's deadline,
+    at most api.read_timeout_s."""
     return time_left_s(context, api.read_timeout_s)
 
 
@@ -74,7 +72,8 @@ def check_count(api: ApiSection, count: int, what: str) -> None:
 
 
 def normal_paths(api: ApiSection, paths: Sequence[bytes]) -> list[bytes]:
-    """Paths of a request, checked; the root is every path, so it is left out.
+    """Validates and normalizes the file paths of a request; returns an empty list, meaning all
+    paths, if one of them is the root.
 
     Raises:
         InvalidArgument, LimitExceeded
@@ -133,7 +132,9 @@ def tree_start(
     folder: bytes,
     token: dict[str, Any] | None,
 ) -> dict[str, str]:
-    """The tree to list, the commit it is of ("" for none), and the path that was listed last."""
+    """Returns where a tree listing starts or resumes: the tree, its commit ("" for none), and the
+    last path that was listed.
+    """
     if token is None:
         commit, tree = tree_of(history, view, revision, folder)
         return {"tree": tree.hex(), "commit": commit.hex() if commit else "", "after": ""}

@@ -1,8 +1,8 @@
-"""Opens repositories for the API, as fresh as a request's consistency asks for.
+"""Opens repositories for API reads, at the consistency level that a request asks for.
 
 The first page of a listing is as fresh as it was asked to be. Each later page shows a state at
 least as new as the page before, which its token names: a leader is asked only where this node is
-behind that. Must not know what is listed.
+behind that.
 """
 
 from __future__ import annotations
@@ -123,7 +123,8 @@ class Views:
         return view
 
     async def confirm(self, context: Context, consistency: common_pb2.Consistency) -> None:
-        """Makes a read that spans repositories as fresh as it was asked to be.
+        """Waits for a read index, if the requested consistency needs one, before a read that spans
+        repositories.
 
         Raises:
             InvalidArgument: `at_least`, which names one repository's revision.
@@ -140,8 +141,10 @@ class Views:
     async def confirm_page(
         self, context: Context, consistency: common_pb2.Consistency, key: bytes
     ) -> str:
-        """Makes a page of a listing that spans repositories as fresh as asked, and returns the row
-        after which it begins. `key` is the page token's key, made by `spanning_key`."""
+        """Ensures the requested consistency for one page of a listing that spans repositories, and
+        returns the row after which the page begins. `key` is the page token's key, made by
+        `spanning_key`.
+        """
         after, _, seen = key.partition(_SEEN)
         if (
             _level(consistency) != "linearizable"
@@ -191,7 +194,9 @@ def _positions(seen: bytes) -> dict[int, int]:
 def refuse_lost(
     state: Connection, view: RepositoryView, wanted: common_pb2.Revision, error: type[QuorepoError]
 ) -> None:
-    """Raises `error` unless a revision of an earlier incarnation leads to the view."""
+    """Raises `error` if the revision `wanted`, which dates from before a restore or recovery, was
+    lost in it.
+    """
     last = last_counters(state, view.repository_id).get(wanted.incarnation)
     if last is None or wanted.counter > last:
         kept = "" if last is None else f" after {wanted.incarnation}.{last}"

@@ -194,7 +194,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def ListBlobs(
         self, request: blob_pb2.ListBlobsRequest, context: Context
     ) -> blob_pb2.ListBlobsResponse:
-        """A page of files with their sizes."""
+        """Returns a page of files with their sizes."""
         await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = str(request.lfs_pointers_only)

@@ -94,7 +94,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def GetCommit(
         self, request: commit_pb2.GetCommitRequest, context: Context
     ) -> commit_pb2.GetCommitResponse:
-        """One commit."""
+        """Returns one commit."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
 
@@ -108,7 +108,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def GetTag(
         self, request: commit_pb2.GetTagRequest, context: Context
     ) -> commit_pb2.GetTagResponse:
-        """One annotated tag."""
+        """Returns one annotated tag."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
 
@@ -297,7 +297,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: Context
     ) -> commit_pb2.CountCommitsResponse:
-        """How many commits a log has."""
+        """Returns how many commits a log has."""
         await self._guard.authorize("read", request.repository)
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
@@ -352,7 +352,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
     ) -> commit_pb2.IsAncestorResponse:
-        """Whether one commit leads to another."""
+        """Returns whether one commit leads to another."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
 
@@ -371,7 +371,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def GetLastCommitForPath(
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
     ) -> commit_pb2.GetLastCommitForPathResponse:
-        """The newest commit that changed a path."""
+        """Returns the newest commit that changed a path."""
         await self._guard.authorize("read", request.repository)
         path = objects.normal_path(request.path)
         view = await self._views.open(context, request.repository, request.consistency)
@@ -511,7 +511,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def ListFiles(
         self, request: commit_pb2.ListFilesRequest, context: Context
     ) -> commit_pb2.ListFilesResponse:
-        """A page of paths."""
+        """Returns a page of paths."""
         await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         key = PageKey("files", request.repository, request.commit, folder)

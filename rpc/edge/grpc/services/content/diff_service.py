@@ -66,7 +66,7 @@ def comparison_of(
     diff_range: diff_pb2.DiffRange,
     options: diff_pb2.DiffOptions,
 ) -> tuple[Ends, queries.Comparison]:
-    """The sides of a diff, and how to compare them.
+    """Returns the sides of a diff, and how to compare them.
 
     Raises:
         InvalidArgument, NotFound, LimitExceeded

@@ -1,6 +1,6 @@
 """Converts a diff from `storage/history/streams.py` into the messages of the Diff stream.
 
-Owns their order and what is put together. Must not know where the parts come from.
+Owns their order and what is put together.
 """
 
 from __future__ import annotations

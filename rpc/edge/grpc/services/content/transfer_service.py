@@ -1,7 +1,7 @@
 """TransferService of quorepo.v1: git's own protocol inside gRPC.
 
-Owns the bridge between a stream of messages and `Incoming` and `Reply`. Must not know how a push or
-a fetch is done: that is the same code as over HTTP, with its limits, slots and outcomes.
+It adapts a stream of messages to `Incoming` and `Reply`. Pushes and fetches then run the same code
+as over HTTP, with its limits, slots and outcomes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The stream of CommitFiles: its actions as a list, their content as bytes on their way to a file.
+"""Parses the request stream of CommitFiles into a list of file actions and a stream of their
+contents.
 
-Owns the order of the messages and the limits of a stream. Must not know the repository.
+It checks the order of the messages, and enforces the limits of a stream.
 """
 
 from __future__ import annotations

@@ -124,7 +124,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     async def CommitFiles(
         self, requests: AsyncIterator[Any], context: Context
     ) -> PB.CommitFilesResponse:
-        """Spools the content, builds in a worker, moves the branch."""
+        """Creates a commit from streamed file changes or a patch, and updates the branch."""
         stream = CommitStream(requests, self._api)
         header = await stream.header()
         branch = self._steps.destination(header)
@@ -274,26 +274,31 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 
     @_counted
     async def Merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
+        """Merges a revision into a branch."""
         return await self._merges.merge(request, context)
 
     @_counted
     async def MergeCheck(
         self, request: PB.MergeCheckRequest, context: Context
     ) -> PB.MergeCheckResponse:
+        """Tries a merge, and writes nothing."""
         return await self._merges.check(request, context)
 
     @_counted
     async def CherryPick(
         self, request: PB.CherryPickRequest, context: Context
     ) -> PB.CherryPickResponse:
+        """Applies the change of a commit to a branch."""
         return await self._merges.cherry_pick(request, context)
 
     @_counted
     async def Revert(self, request: PB.RevertRequest, context: Context) -> PB.RevertResponse:
+        """Makes a commit that undoes another commit."""
         return await self._merges.revert(request, context)
 
     @_counted
     async def Rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
+        """Replays a branch's commits on a new base, and moves the branch."""
         return await self._merges.rebase(request, context)
 
     async def _parents(

@@ -1,4 +1,6 @@
-"""The steps that all calls of OperationService share: names, people, and the change of one ref."""
+"""The steps that all calls of OperationService share: resolving revisions, formatting authors, and
+updating one ref.
+"""
 
 from __future__ import annotations
 
@@ -86,18 +88,21 @@ class OperationSteps:
         self._limits = limits
 
     async def commit(self, view: RepositoryView, name: bytes) -> bytes:
+        """Resolves a revision to a commit id, among the refs that the caller may see."""
         view = self._visible_refs.shown_to(caller(), view)
         return await self._history.read(
             view, lambda history: commit_named(history, view, name), small=True
         )
 
     async def branch_or_commit(self, view: RepositoryView, name: bytes) -> bytes:
+        """Resolves a name to a commit id like `commit`, but prefers a branch of that name."""
         return await self.commit(
             view, _as_branch(self._visible_refs.shown_to(caller(), view), name)
         )
 
     async def tip(self, view: RepositoryView, ref: bytes) -> bytes | None:
-        """The commit of a ref that an operation builds on. A branch can hold nothing else."""
+        """Returns the commit of a ref that an operation builds on. A branch can
+        hold nothing else."""
         tip = view.refs.get(ref)
         if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
             raise InvalidArgument(
@@ -110,6 +115,8 @@ class OperationSteps:
         self, request: Any, ref: bytes, build: _Build, context: Context,
         expected: PB.BranchExpectation | None = None,
     ) -> Done:  # fmt: skip
+        """Authorizes the write, builds the ref's new value with `build`, and commits the update."""
+
         async def joined(view: RepositoryView) -> Built:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
             view = await self._foreign.join(context, view, request)
@@ -146,6 +153,10 @@ class OperationSteps:
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
         *, is_long: bool = False,
     ) -> Done:  # fmt: skip
+        """Builds and commits a ref update that is already authorized, and raises an error if it is
+        refused.
+        """
+
         async def with_options(view: RepositoryView) -> Built:
             option = _missing_lfs_option(request)
             return dataclasses.replace(await build(view), missing_lfs_option=option)
@@ -165,10 +176,11 @@ class OperationSteps:
         return done
 
     def branch(self, name: bytes, *, is_new: bool = False) -> bytes:
+        """Returns the validated full ref name of a branch."""
         return branch_name(name, self._limits, is_new=is_new)
 
     def destination(self, request: Any, *, takes_resolutions: bool = False) -> bytes:
-        """The ref that gets the result of a request with `branch` and `destination`."""
+        """Returns the ref that gets the result of a request with `branch` and `destination`."""
         if not request.HasField("destination"):
             return self.branch(request.branch)
         if request.branch:
@@ -182,6 +194,9 @@ class OperationSteps:
     def people(
         self, author: commit_pb2.Signature, committer: commit_pb2.Signature
     ) -> tuple[bytes, bytes]:
+        """Returns the author and the committer in git's format; the committer defaults to the
+        author.
+        """
         by = committer if committer.ByteSize() else author
         return self.person(author, "author"), self.person(by, "committer")
 
@@ -206,6 +221,9 @@ class OperationSteps:
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation, keeps: bytes | None = None
     ) -> Made:
+        """Runs an operation to create its objects, and stores the LFS files that they point to.
+        Raises MergeConflicted.
+        """
         if view.foreign:
             await self._disk.await_space()
         if isinstance(operation, CommitFiles) and operation.apply_attributes:
@@ -249,7 +267,8 @@ def _as_branch(view: RepositoryView, target: bytes) -> bytes:
 
 
 def value_to_keep(view: RepositoryView, ref: bytes, request: Any) -> bytes | None:
-    """Returns the value of a tag that must stay, or of a branch that may only advance.
+    """Returns the ref's current value if the operation must not discard it: a tag must stay
+    unchanged, and a branch may only fast-forward.
 
     None: any result is allowed, because the caller has named the old value, builds on the branch
     itself, or writes to another kind of ref.
@@ -263,7 +282,9 @@ def value_to_keep(view: RepositoryView, ref: bytes, request: Any) -> bytes | Non
 def expected_value(
     view: RepositoryView, ref: bytes, actual: bytes | None, expected: PB.BranchExpectation
 ) -> bytes | None:
-    """Returns the old value that apply must compare again. Raises ReferencesMismatch."""
+    """Checks the client's expected value of a ref, and returns the old value for the transaction's
+    compare-and-swap. Raises ReferencesMismatch.
+    """
     if expected.WhichOneof("kind") != "oid":
         return actual
     wanted = parse_oid(view, expected.oid) if expected.oid else None

@@ -78,7 +78,9 @@ def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"
 def page_by_name(
     view: RepositoryView, request: ref_pb2.ListRefsRequest, after: bytes, size: int
 ) -> Page:
-    """Joins a page from cached encodings of blocks, so Python does no work per ref."""
+    """Builds a page of refs sorted by name from cached protobuf encodings of whole blocks, so that
+    Python does no work per ref.
+    """
     table = view.refs_view().table.page(request.prefix, after, size + 1, request.descending)
     encoded = b"".join(map(_encoded_refs, table.blocks))
     response = ref_pb2.ListRefsResponse.FromString(encoded)

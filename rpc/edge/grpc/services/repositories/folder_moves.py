@@ -109,7 +109,7 @@ class FolderMoves:
     reviews: FolderReviews
 
     async def is_meant(self, request: RenameRepositoryRequest, origin: Origin) -> bool:
-        """Returns whether a request is for a folder.
+        """Returns whether a rename request refers to a folder rather than a repository.
 
         Programs may rely on final slashes being ignored. So `team/app/` stays a repository, unless
         the caller administers a folder of that name that has repositories.

@@ -1,4 +1,5 @@
-"""Finds what a folder's move would weaken or lose, and refuses the moves that no option allows.
+"""Checks how moving a folder would weaken protection or remove access, and refuses the moves that
+no option allows.
 
 The folder's own settings go along. So protection and access can change only with the parents that
 it leaves and enters. Changes nothing.
@@ -44,7 +45,7 @@ from quorepo.v1.rule_pb2 import Rule
 
 @dataclasses.dataclass
 class Review:
-    """The effects of a move, as sentences."""
+    """The effects of moving a folder, as messages: weakened protection, losses, and other notes."""
 
     weaker: list[str] = dataclasses.field(default_factory=list)  # needs `allow_weaker`
     losses: list[str] = dataclasses.field(default_factory=list)  # needs `allow_losses`
@@ -195,7 +196,9 @@ class FolderReviews:
 
 
 def mirrored(folder: str) -> Rejected:
-    """Returns the refusal for a mirrored folder, in which a path decides what is mirrored."""
+    """Returns the error for moving a folder that mirrors another server, whose paths must follow
+    those of that server.
+    """
     return Rejected(
         f"{folder!r} is a mirrored folder, whose paths follow those of its source",
         unchanged=True,

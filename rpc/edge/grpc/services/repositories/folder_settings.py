@@ -1,7 +1,7 @@
 """Reads a folder's settings, and computes the changes that take them to another folder.
 
 Each change is an ordinary command, so the history, the audit and a restore treat it like an
-admin's. Must not know the order of a move's stages, or who may move a folder.
+admin's.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def settings_in(directory: Connection, folder: str) -> list[Setting]:
 
 
 def bindings_into(directory: Connection, folder: str) -> list[PolicyRow]:
-    """Returns the bindings that name a folder or a path below it."""
+    """Returns the token issuers' bindings that grant access to a folder or a path below it."""
     return [
         row
         for row in sorted(access.bindings_containing(directory, (folder,)))
@@ -99,13 +99,17 @@ class Folders:
 
     @property
     def left(self) -> tuple[str, ...]:
-        """The parent folders of only the source."""
+        """The ancestor folders that the move leaves: those of the source that are not also the
+        target's.
+        """
         new = Resource(self.target).scopes
         return tuple(scope for scope in Resource(self.source).scopes[1:] if scope not in new)
 
     @property
     def entered(self) -> tuple[str, ...]:
-        """The parent folders of only the target."""
+        """The ancestor folders that the move enters: those of the target that are not also the
+        source's.
+        """
         return Folders(self.target, self.source).left
 
     def missing(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
@@ -124,7 +128,9 @@ class Folders:
         return sorted((copies | present)[key] for key in copies.keys() ^ present.keys())
 
     def removals(self, old: list[Setting], new: list[Setting]) -> list[ChangeAccess]:
-        """Returns the changes that remove what the target has too. Restrictions come last."""
+        """Returns the changes that remove the source's settings that were already copied to the
+        target. Restrictions come last.
+        """
         present = {_effect(one) for one in _copied(new)}
         copied = [one for one in _copied(old) if _effect(self._copy(one)) in present]
         return [_removing(one) for one in sorted(copied, key=_rank, reverse=True)]
@@ -144,7 +150,9 @@ class Folders:
             yield change
 
     def settled_webhooks(self, new: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
-        """Yields the changes after which the moved webhooks get no newer events of the source."""
+        """Yields the changes that end the moved webhooks' subscription to the source folder at
+        `cursor`.
+        """
         for one in (one for one in new if one.kind == WEBHOOK):
             stored = StoredWebhook.FromString(one.record)
             for span in stored.spans:
@@ -154,7 +162,7 @@ class Folders:
                 yield _replacing(one, stored.SerializeToString())
 
     def rebound(self, bindings: list[PolicyRow], *, keeps_old: bool) -> Iterator[ChangeAccess]:
-        """Yields the changes that give bindings their new paths."""
+        """Yields the changes that update token issuers' bindings to the moved paths."""
         for row in bindings:
             binding = Binding.FromString(row.record)
             old = list(binding.repositories)
@@ -164,7 +172,9 @@ class Folders:
                 yield _replacing(Setting(BINDING, *row), binding.SerializeToString())
 
     def updated_rules(self, rules: Iterable[PolicyRow]) -> Iterator[ChangeAccess]:
-        """Yields the changes of repositories' own rules that name the source."""
+        """Yields the changes that update the rules of single repositories that mention the source
+        folder.
+        """
         for row in rules:
             rule = self._moved_rule(row.record)
             if rule != Rule.FromString(row.record):

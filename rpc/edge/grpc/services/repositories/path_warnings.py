@@ -45,7 +45,8 @@ class PathWarnings:
         return self.integrations.on(resource.scopes[:1])
 
     def after(self, now: Resource, old_path: str = "", own: list[Found] | None = None) -> list[str]:
-        """Returns the warnings for a repository that has just got its path, or is new there.
+        """Returns the warnings for a repository that was just created at its path, or renamed to
+        it.
 
         `own` has its integrations from before a rename, which may end the caller's role.
         """
@@ -71,7 +72,9 @@ class PathWarnings:
         return lost + _bounded(self._moved(old, new))
 
     def after_fork(self, source: Resource, fork: Resource) -> list[str]:
-        """Returns a warning for each binding that covers a fork, but not its source."""
+        """Returns a warning for each token issuer's binding that grants access to a new fork, but
+        not to its source.
+        """
         try:
             return _bounded(self._arrivals(source, fork))
         except Unavailable as error:  # the fork itself is done

@@ -45,7 +45,8 @@ class RepositoryErasures:
     async def run(
         self, request: PruneRepositoryRequest, origin: Origin
     ) -> tuple[MaintenanceOutcome, Erasure]:
-        """Prunes without a grace time, and ends the old packs' retention.
+        """Prunes without a grace period, and ends the retention of the replaced packs, so that the
+        nodes delete them.
 
         Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
         """

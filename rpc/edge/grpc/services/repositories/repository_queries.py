@@ -64,7 +64,7 @@ class QueryCalls:
     async def GetRepository(
         self, request: repository_pb2.GetRepositoryRequest, context: Context
     ) -> repository_pb2.GetRepositoryResponse:
-        """One repository by path."""
+        """Returns one repository, by path."""
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
         [found] = await self._described([repository_message(view)])
@@ -81,7 +81,7 @@ class QueryCalls:
     async def ListRepositories(
         self, request: repository_pb2.ListRepositoriesRequest, context: Context
     ) -> repository_pb2.ListRepositoriesResponse:
-        """A page of repositories in order of their paths."""
+        """Returns a page of repositories in order of their paths."""
         chosen = [request.filter.SerializeToString(deterministic=True)]
         key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
         token = key.key(request.page_token)
@@ -109,7 +109,7 @@ class QueryCalls:
     async def CheckRepositoryExists(
         self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
     ) -> repository_pb2.CheckRepositoryExistsResponse:
-        """Whether a path has a repository that the caller may read."""
+        """Returns whether a path has a repository that the caller may read."""
         path = normalize_address(request.path)
         await self._views.confirm(context, request.consistency)
         try:
