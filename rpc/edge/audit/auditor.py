@@ -87,7 +87,7 @@ class AuditedRequest(RequestContext):
         if self.is_change and self.has_proposed and isinstance(exception[0], DamagedState):
             raise after_proposal(exception[0]) from exception[0]
 
-    def about_to_propose(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
+    def authorize_proposal(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
         """Extends the base method: adds the id of the caller's token to the command, so that the
         history records it.
         """
@@ -97,7 +97,7 @@ class AuditedRequest(RequestContext):
         if names_token and self._auditor.directory.level >= TOKEN_ID_LEVEL:
             command.token_id = bytes.fromhex(identity.token_id)
             command.level = max(command.level, TOKEN_ID_LEVEL)
-        RequestContext.about_to_propose(self, command, request_digest)
+        RequestContext.authorize_proposal(self, command, request_digest)
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""

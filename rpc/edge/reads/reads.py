@@ -33,7 +33,7 @@ from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.stored_results import StoredResults
 from quorepo.rpc.edge.reads.used_files import UsedFiles
 from quorepo.rpc.edge.reads.view_cache import ViewCache
-from quorepo.rpc.edge.request.request_context import note_repository
+from quorepo.rpc.edge.request.request_context import authorize_repository
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
@@ -271,7 +271,7 @@ class Reads:
             finding.add_done_callback(lambda task: self._found(path, task))
         view = await shielded(finding)
         if view is not None:
-            note_repository(path, view.repository_id, view.row.counter)
+            authorize_repository(path, view.repository_id, view.row.counter)
         return view
 
     async def find_decided(self, path: str) -> RepositoryView | None:
@@ -329,7 +329,7 @@ class Reads:
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
             return None
-        note_repository(path, found.row.repository_id, found.row.counter)
+        authorize_repository(path, found.row.repository_id, found.row.counter)
         if view.is_current(path, found.row, self._hidden):
             view.let_healed_packs_close()
             return view
@@ -380,7 +380,7 @@ class Reads:
         """The reservation of a path on this node, whether or not its repository exists."""
         row = await self.states.in_thread(lambda: self._directory.path(path))
         if row is not None:
-            note_repository(path, row.repository_id)
+            authorize_repository(path, row.repository_id)
         return row
 
     async def creator(self, repository_id: str) -> str:

@@ -42,16 +42,16 @@ def once():
 @pytest.fixture(params=[False, True], ids=["this release", "0.14.0"])
 def first_node(request, monkeypatch):
     """With 0.14.0, results are stored with only the exact digest."""
-    about_to_propose = RequestContext.about_to_propose
+    authorize_proposal = RequestContext.authorize_proposal
     is_first = {}
 
     def as_before(ctx, command, *digest):
-        about_to_propose(ctx, command, *digest)
+        authorize_proposal(ctx, command, *digest)
         if is_first.setdefault(command.request_id, ctx) is ctx:
             command.request_digest = command.request_digest[:16]
 
     if request.param:
-        monkeypatch.setattr(RequestContext, "about_to_propose", as_before)
+        monkeypatch.setattr(RequestContext, "authorize_proposal", as_before)
 
 
 def put(client, app, name, content, **options):

@@ -32,7 +32,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins, parse_request_id
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
-from quorepo.rpc.edge.request.request_context import note_repository
+from quorepo.rpc.edge.request.request_context import authorize_repository
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import walk_slots
 from quorepo.rpc.edge.shared_rounds import Rounds
@@ -302,7 +302,7 @@ class RefUpdates:
         self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float
     ) -> ref_pb2.UpdateRefsResponse:
         view = ready.view
-        note_repository(view.path, view.repository_id)
+        authorize_repository(view.path, view.repository_id)
         origin = self._origins.new(identity.user, request.request_id.bytes)
         digest = ref_update_digest(origin.request_digest, request.message)
         origin = dataclasses.replace(origin, own_digest=digest)

@@ -38,7 +38,7 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_queries import PAGE_
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins, Step
-from quorepo.rpc.edge.request.request_context import note_repository
+from quorepo.rpc.edge.request.request_context import authorize_repository
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -123,7 +123,7 @@ class DeletionCalls:
         row = await self._reads.states.in_thread(lambda: self._storage.repository(key))
         if row is None or row.deleted:
             return None
-        note_repository(path, key, row.counter)
+        authorize_repository(path, key, row.counter)
         return key
 
     async def ExpireRepository(
