@@ -17,6 +17,8 @@ from support.cpu_time import start_cpu_clock
 from support.git import WorkTree, ignore_personal_configuration
 from xdist.scheduler import LoadFileScheduling
 
+from quorepo.rpc.edge.request.callers import as_node
+
 # The same examples in every run, so that a failure is one of the change. How long an example takes
 # says nothing on a machine that others use too.
 settings.register_profile("repeated", derandomize=True, deadline=None)
@@ -51,6 +53,13 @@ def path():
 @pytest.fixture
 def work(tmp_path):
     return WorkTree(tmp_path / "work")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _acts_as_the_node():
+    """For tests that call an edge's parts directly. `EdgeUnderTest.start` keeps it from servers."""
+    with as_node():
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

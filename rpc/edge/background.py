@@ -1,7 +1,8 @@
 """The runner of the edge's background jobs.
 
 A part declares a `BackgroundJob`, and has no loop of its own. The runner repeats the job's step,
-backs off after a failure, logs each cause once, and stops the jobs in order.
+backs off after a failure, logs each cause once, and stops the jobs in order. The caller of every
+step is the node itself.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.storage.errors import (
     FatalError,
     OutcomeUnknown,
@@ -211,7 +213,8 @@ class JobRunner:
         self.metrics.job_failures.labels(job.name)
         success = self.metrics.job_success.labels(job.name)
         success.set_function(lambda: time.time() if job.is_idle else job.succeeded_at)
-        self._tasks[job] = asyncio.create_task(self._repeat(job), name=job.name)
+        with as_node():
+            self._tasks[job] = asyncio.create_task(self._repeat(job), name=job.name)
         return self._tasks[job]
 
     async def _stop(self, job: BackgroundJob, task: asyncio.Task[None]) -> None:

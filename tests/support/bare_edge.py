@@ -75,7 +75,7 @@ class BareEdge:
         return RequestContext(self.edge.guard, identity)
 
     def apply(self, group, origin=None, **body):
-        command = (origin or Origin.new("test")).command()
+        command = (origin or Origin.of_node("test")).command()
         command.MergeFrom(type(command)(**body))
         if self._is_elsewhere:
             self.core.missing[group].append(command)

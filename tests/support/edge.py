@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import dataclasses
 import socket
 import threading
@@ -15,6 +16,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.wiring.edge import Edge, open_edge
@@ -39,14 +41,19 @@ class EdgeUnderTest:
         return f"http://admin:{token}@{self.address}/{path}"
 
     def do[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine in the edge's loop."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(timeout=60)
+        """Runs a coroutine in the edge's loop, as the node itself."""
+        with as_node():
+            return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(timeout=60)
+
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine without a caller, as a real node starts its servers and jobs."""
+        return _without_caller(coroutine, self.loop)
 
     @contextlib.contextmanager
     def running(self, *jobs: BackgroundJob) -> Iterator[None]:
         """Runs background jobs within the block. By itself the edge runs only the vital ones."""
         stack = contextlib.AsyncExitStack()
-        self.do(stack.enter_async_context(self.edge.job_runner.running(jobs)))
+        self.start(stack.enter_async_context(self.edge.job_runner.running(jobs)))
         try:
             yield
         finally:
@@ -101,6 +108,11 @@ class EdgeUnderTest:
         return sorted(path.name for path in folder.iterdir() if path not in kept)
 
 
+def _without_caller[T](coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    future = contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, loop)
+    return future.result(timeout=60)
+
+
 def edge_config(data_dir: Path, **sections: dict[str, Any]) -> NodeConfig:
     """`sections` replace whole sections, but extend `listen`. A node that is not n1 is named in
     `node`. SSH is served where there is a section for it."""
@@ -140,9 +152,6 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
     thread = threading.Thread(target=loop.run_forever, name="edge")
     thread.start()
 
-    def do[T](coroutine: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(coroutine, loop).result(timeout=60)
-
     stack = contextlib.AsyncExitStack()
 
     async def start() -> EdgeUnderTest:
@@ -169,9 +178,9 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         )
 
     try:
-        yield do(start())
+        yield _without_caller(start(), loop)
     finally:
-        do(stack.aclose())
+        _without_caller(stack.aclose(), loop)
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()

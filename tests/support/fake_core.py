@@ -112,7 +112,7 @@ class FakeCore:
 
     def _raise_first_level(self) -> None:
         """Raises the level as a first leader does, but in 1970: tests may begin in the past."""
-        command = Origin.new("node:n1", clock_ms=lambda: 1).command()
+        command = Origin.of_node("node:n1", clock_ms=lambda: 1).command()
         command.raise_level.level = self.first_level
         data = command.SerializeToString()
         entry = Entry(group=0, index=1, term=1, time_ms=1, kind="command", data=data)

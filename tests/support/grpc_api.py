@@ -135,7 +135,7 @@ def serving_api(data_dir: Path, **sections: Any) -> Iterator[Api]:
             await server.start()
             return server
 
-        server = under_test.do(start())
+        server = under_test.start(start())
         try:
             with grpc.insecure_channel(config.listen.grpc) as channel:
                 yield Api(under_test, channel)

@@ -49,7 +49,7 @@ async def proposed(node, resource, *changes, by=ADMIN, brings=None, marks=(), **
         verified = Verified(target, [brings] if brings else [])
 
     usual = Proposal(
-        Origin.new(by.user, ctx=RequestContext(node.edge.guard, by)),
+        Origin.new(RequestContext(node.edge.guard, by), by.user),
         Reservation(*resource, STORAGE),
         dataclasses.replace(verified, **dict.fromkeys(marks, True)),
         changes,

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import contextvars
 import copy
 import dataclasses
 from collections import OrderedDict
@@ -26,6 +25,7 @@ from quorepo.rpc.edge.access.signed_tokens import AccessClaims
 from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.callers import node_context
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
@@ -218,8 +218,8 @@ class _Guest:
         if not (found and found[0].authenticates):
             raise _unknown(self.credential)
         if self.is_over:
-            # Several requests share the query, so it runs in the context of none.
-            self._asking = contextvars.Context().run(
+            # Several requests share the query, so it runs as the node itself.
+            self._asking = node_context().run(
                 self._guests.tasks.spawn, self._ask(found[0]), "login"
             )
         return found[0]

@@ -25,6 +25,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request, reuse_refusal
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.callers import NODE_ITSELF
 from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.request_context import RequestContext
@@ -188,7 +189,7 @@ class Retries:
 
     async def _applied(self, identity: Identity, request_id: str | bytes) -> list[StoredResult]:
         try:
-            origin = Origin(identity.user, parse_request_id(request_id).bytes, 0)
+            origin = Origin(identity.user, parse_request_id(request_id).bytes, 0, NODE_ITSELF)
         except InvalidArgument:
             return []
         actors = (identity.user, None) if identity.reads_all else (identity.user,)
@@ -199,8 +200,8 @@ class Retries:
 
         Raises RequestExpired, Unavailable.
         """
-        # Without its context, so that the request can still be cancelled afterwards.
-        command = dataclasses.replace(origin, ctx=None).step("first attempt").command()
+        # As the node, so that the request can still be cancelled afterwards.
+        command = dataclasses.replace(origin, caller=NODE_ITSELF).step("first attempt").command()
         now_ms = int(1000 * time.time())
         command.first_seen_ms = min(command.first_seen_ms, now_ms)
         command.end_retention.repository_id = view.repository_id

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import dataclasses
 import logging
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from quorepo.rpc.edge.events.event_stream import EventStream, Position
 from quorepo.rpc.edge.events.shared_reads import SharedReads
 from quorepo.rpc.edge.key_index import KeyIndex
 from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.edge.request.callers import node_context
 from quorepo.storage.errors import QuorepoError
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class EventFeed:
         """Registers a watcher. The feed runs while it has any."""
         self._topics.put(watcher := Watcher(stream), ())
         if self._task is None:
-            self._task = asyncio.create_task(self._follow(), context=contextvars.Context())
+            self._task = asyncio.create_task(self._follow(), context=node_context())
         try:
             yield watcher
         finally:

@@ -21,6 +21,7 @@ from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.phases import current_phases
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.ssh.commands import SshCommands
@@ -138,8 +139,9 @@ class EdgeCalls:
         self.logins.used.update(records.used_credentials)
         for repository in records.loaded:
             self.reads.loads.on_loaded(repository)
-        for path in records.viewed:
-            await self.reads.find(path, consistency="local")  # a new view starts the derivation
+        with as_node():
+            for path in records.viewed:  # a new view starts the derivation
+                await self.reads.find(path, consistency="local")
 
 
 def _offered(answer: Answer) -> CachedPack:

@@ -18,6 +18,7 @@ from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
@@ -68,7 +69,8 @@ class GoImports:
                 return path  # the module keeps its name, and git is served there
             if not self._guard.may(identity, "read", self._directory.resource(path)):
                 continue
-            view = await self._reads.find(path, consistency="local")  # a rename may come in between
+            with as_node():  # the right is checked again below, since a rename may come in between
+                view = await self._reads.find(path, consistency="local")
             if view is not None and self._guard.may(
                 identity, "read", Resource(path, view.repository_id)
             ):

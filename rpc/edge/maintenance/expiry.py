@@ -117,7 +117,7 @@ class Expiry:
                 return
         # Apply refuses a request whose time is far from log time. This node's clock may be wrong,
         # so use a time that is known to have passed.
-        origin = Origin.new(actor, clock_ms=lambda: max(log_ms, expiry.end_ms))
+        origin = Origin.of_node(actor, clock_ms=lambda: max(log_ms, expiry.end_ms))
         reservation = Reservation(path, expiry.repository_id, GROUP_STORAGE)
         try:
             await self.repositories.expire(reservation, expiry.end_ms, origin)

@@ -153,7 +153,7 @@ class Eviction:
     async def _finish(self, mirror: Mirror, owner: str) -> None:
         """Deletes a marked repository, unless it became exempt just before the mark, for
         example by a new grant. Then it removes the mark."""
-        key, origin = mirror.repository_id, Origin.new(owner, clock_ms=self.clock.now_ms)
+        key, origin = mirror.repository_id, Origin.of_node(owner, clock_ms=self.clock.now_ms)
         with contextlib.suppress(NotFound):  # another node was first
             is_exempt = not await self._may_evict(mirror)
             view = await self._reads.find(mirror.path)

@@ -13,6 +13,7 @@ from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
 from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.edge.writes.quotas import QuotaExceeded
@@ -40,6 +41,10 @@ class ForgeLogins:
 
         Raises: Unauthenticated, PermissionDenied, RepositoryNotFound, Unavailable.
         """
+        with as_node():  # the client has no identity until the forge has answered
+            return await self._ask_forge(authorization, path, client)
+
+    async def _ask_forge(self, authorization: str, path: str, client: str) -> Identity | None:
         planned = await self.folders.planned_cache(path)
         if not (planned and (options := planned.record.folder) and options.forge_decides):
             return None

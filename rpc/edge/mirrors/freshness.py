@@ -301,7 +301,7 @@ class Freshness:
             self._state(mirror)  # a mirror that cannot run gets no entry in the log
             ask = SetPolicy(kind=MIRROR_ASKED, scope=mirror.repository_id, name=mirror.name)
             ask.mirror_digest = mirror.digest
-            origin = Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
+            origin = Origin.of_node(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
             asked = await self.access_changes.propose(ChangeAccess(set_policy=ask), origin)
             while (state := self._state(mirror)).answered < asked.log_index:
                 if self.stopping.is_set():

@@ -520,7 +520,7 @@ class MirrorRunner:
         return replace(new, node=self.node.name, **when)
 
     async def _propose(self, policy: SetPolicy) -> None:
-        origin = Origin.new(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
+        origin = Origin.of_node(f"node:{self.node.name}", clock_ms=self.clock.now_ms)
         await self.access_changes.propose(ChangeAccess(set_policy=policy), origin)
 
 

@@ -137,7 +137,7 @@ class Past:
         """Appends an entry that changes nothing, and that every release knows."""
         await asyncio.sleep(self._next_stamp_s - time.monotonic())
         self._next_stamp_s = time.monotonic() + _STAMP_INTERVAL_S
-        command = Origin.new("", clock_ms=self._clock.now_ms).command()
+        command = Origin.of_node("", clock_ms=self._clock.now_ms).command()
         command.update_repository.repository_id = present.repository_id
         try:
             await self._core.propose(present.group, command, PROPOSE_TIMEOUT_S)

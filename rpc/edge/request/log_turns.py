@@ -15,7 +15,10 @@ from typing import Final
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.request_context import current_request, user_served
+from quorepo.rpc.edge.request.request_context import (
+    request_to_authorize,
+    user_served,
+)
 from quorepo.rpc.edge.request.slots import line_hooks
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import FairSemaphore
@@ -68,7 +71,7 @@ class LogTurns:
         self._next_turn_at = max(self._next_turn_at, ends)
 
     async def _wait(self, held: contextlib.AsyncExitStack) -> None:
-        ctx, now = current_request(), asyncio.get_running_loop().time
+        ctx, now = request_to_authorize(), asyncio.get_running_loop().time
         ends, limit = min(
             (now() + self._wait_s, "push.wait_s"), (ctx.deadline if ctx else math.inf, "deadline")
         )

@@ -22,6 +22,7 @@ from quorepo.rpc.edge.request.request_context import (
     RequestContext,
     current_request,
     has_client_left,
+    request_to_authorize,
     user_served,
 )
 from quorepo.storage.errors import Unavailable
@@ -253,4 +254,4 @@ class PushSlots(RequestSlots):
 
     async def _wait(self, waiter: Waiter[None]) -> None:
         with Phase("wait", self._metrics.push_phase("wait")):
-            await self._until_given(waiter, current_request())
+            await self._until_given(waiter, request_to_authorize())

@@ -14,7 +14,10 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.request_context import RequestContext, current_request
+from quorepo.rpc.edge.request.request_context import (
+    RequestContext,
+    required_request,
+)
 from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.layout import new_repository_id
@@ -77,8 +80,7 @@ class CommitNames:
     async def warn_of_stored(self, path: str, repository_id: str) -> None:
         """Warns the caller of a repository's misnamed and unportable refs. A failure becomes a
         warning too, because the caller's change is done."""
-        ctx = current_request()
-        assert ctx is not None, "every protocol serves its requests inside a context"
+        ctx = required_request()
         await self.portable_names.warn_of_all(ctx, repository_id)
         try:
             states = self.reads.states

@@ -27,7 +27,9 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.request_context import RequestContext, current_request
+from quorepo.rpc.edge.request.request_context import (
+    required_request,
+)
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.fork_refs import ForkRefs
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks
@@ -72,7 +74,7 @@ class RepositoryRules:
 
         Raises: RefsRefused, and what `RequestContext.require` raises.
         """
-        ctx, resource = _request_context(), Resource(view.path, view.repository_id)
+        ctx, resource = required_request(), Resource(view.path, view.repository_id)
         ctx.require("write", resource)
         rules = rules_for(self._directory, ctx.identity, resource)
 
@@ -150,7 +152,7 @@ class RepositoryRules:
         crossed = set(Resource(path).scopes) ^ set(Resource(new_path).scopes)
         what = f"restore {path!r} as {new_path!r}"
         self._check_crossing(crossed, what)
-        self._restrictions.check_undeletion(_request_context().identity, transfer)
+        self._restrictions.check_undeletion(required_request().identity, transfer)
         if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
             for callback in self._callbacks_at_rename(Resource(path), new_path):
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
@@ -243,7 +245,7 @@ class RepositoryRules:
     ) -> Callable[[log_pb2.ForkRepository], None]:
         """Returns the check that a fork's rules and callbacks are still those of now. A large fork
         may wait a long time for its turn."""
-        identity, source = _request_context().identity, Resource(view.path, view.repository_id)
+        identity, source = required_request().identity, Resource(view.path, view.repository_id)
 
         def terms() -> object:
             rules = self._new_rules(identity, source, new_path)
@@ -313,7 +315,7 @@ class RepositoryRules:
 
         The rules and callbacks in the folder `copied` do not count.
         """
-        ctx, source = _request_context(), Resource(view.path, view.repository_id)
+        ctx, source = required_request(), Resource(view.path, view.repository_id)
 
         def terms() -> tuple[list[RefRule], list[Callback]]:
             rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
@@ -363,20 +365,20 @@ class RepositoryRules:
 
     def _check_move(self, source: Resource, new_path: str) -> Transfer:
         """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
-        _request_context().require("admin", source)
-        _request_context().require("create", Resource(new_path))
+        required_request().require("admin", source)
+        required_request().require("create", Resource(new_path))
         if not is_temporary(source.path):  # nobody relies on the refs at such a path
             self._check_vacating(source.path, f"rename {source.path!r}")
         left = set(Resource(source.path).scopes) - set(Resource(new_path).scopes)
         self._check_crossing(left, f"move {source.path!r} out of it")
-        return self._restrictions.of_move(_request_context().identity, source, new_path)
+        return self._restrictions.of_move(required_request().identity, source, new_path)
 
     def _check_vacating(self, path: str, what: str) -> None:
         """Requires an admin of each folder rule that protects refs at a path about to be freed.
 
         A free path can get another repository, whose protected refs have another history.
         """
-        for rule in rules_for(self._directory, _request_context().identity, Resource(path)):
+        for rule in rules_for(self._directory, required_request().identity, Resource(path)):
             if rule.scope and rule.protects:
                 self._require_admin(rule.scope, rule.name, what)
 
@@ -388,7 +390,7 @@ class RepositoryRules:
                 self._require_admin(row.scope, f"{name} on {row.scope!r}", what)
 
     def _require_admin(self, scope: str, name: str, what: str) -> None:
-        if not self._guard.administers(_request_context().identity, Resource(scope)):
+        if not self._guard.administers(required_request().identity, Resource(scope)):
             self._metrics.rule_refusals.labels("repository").inc()
             raise PermissionDenied(
                 f"because of {name}, only an admin of {scope!r} may {what}",
@@ -461,12 +463,6 @@ def _only_id(repository_id: str, refusal: Exception) -> Callable[[log_pb2.ForkRe
             raise refusal
 
     return check
-
-
-def _request_context() -> RequestContext:
-    ctx = current_request()
-    assert ctx is not None, "every protocol serves its requests inside a context"
-    return ctx
 
 
 def _head_value(branch: bytes, detached: bytes) -> str:

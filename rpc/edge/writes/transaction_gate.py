@@ -150,7 +150,7 @@ class Gate:
         """
         ctx = proposal.origin.ctx
         changes = proposal.changes
-        if ctx is None:  # the node's own work
+        if ctx is None:  # the origin names the node itself as its caller
             return Verdict(changes, {})
 
         terms = await self._terms(ctx, proposal)

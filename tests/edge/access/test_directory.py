@@ -58,6 +58,8 @@ def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
         lambda _: looks.append(1),
     )
     with running_edge(edge_config(tmp_path / "data")) as server:
-        server.do(server.edge.access_changes.propose(new_key(replace=False), Origin.new("test")))
+        server.do(
+            server.edge.access_changes.propose(new_key(replace=False), Origin.of_node("test"))
+        )
         eventually((tmp_path / "data" / "directory-seen").exists, what="the watch has made a turn")
     assert not looks

@@ -372,7 +372,7 @@ def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatc
         if command.HasField(kind):
             monkeypatch.undo()
             place = Reservation(old, moved_id, 1)
-            await edge.reservations.rename(place, f"{team}/new", 1, Origin.new("admin"))
+            await edge.reservations.rename(place, f"{team}/new", 1, Origin.of_node("admin"))
         return await propose(group, command, *arguments)
 
     monkeypatch.setattr(core, "propose", rename_first)

@@ -202,7 +202,7 @@ def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, ru
 @pytest.mark.parametrize("action", ["read", "write"])
 def test_what_was_authorized_during_a_fork_is_checked_again(api, client, app, member, action):
     server, path = api.under_test, f"{app}2"
-    server.do(server.edge.reservations.reserve(path, Origin.new("admin")))
+    server.do(server.edge.reservations.reserve(path, Origin.of_node("admin")))
 
     async def read(edge):
         with RequestContext(

@@ -154,7 +154,7 @@ def test_a_token_that_equals_a_login_name_does_not_capture_other_users(api):
 def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monkeypatch):
     user, core, edge = add_user(api), api.under_test.core, api.under_test.edge
     removal = {"user": user.user, "kind": "token", "id": bytes.fromhex(user.id)}
-    missed = Origin.new("admin").command()
+    missed = Origin.of_node("admin").command()
     missed.MergeFrom(log_pb2.Command(change_access={"remove_credential": removal}))
 
     def outwaiting_the_cut(function):

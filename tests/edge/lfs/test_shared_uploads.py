@@ -16,7 +16,7 @@ from quorepo.storage.errors import NotFound
 async def test_one_entry_for_each_repository_and_actor(tmp_path):
     core, disk = FakeCore(tmp_path), SimpleNamespace(check_new=lambda size: None)
     uploads = LfsUploads(core, disk, Tasks(), Clock(), tmp_path)
-    create = Origin.new("alice").command()
+    create = Origin.of_node("alice").command()
     create.create_repository.CopyFrom(log_pb2.CreateRepository(repository_id="a", object_format=1))
     core.apply(1, create)
 
@@ -26,7 +26,7 @@ async def test_one_entry_for_each_repository_and_actor(tmp_path):
 
         oid = hashlib.sha256(content).digest()
         # The request began longer ago than the log remembers requests.
-        origin = Origin.new(actor, clock_ms=lambda: 1)
+        origin = Origin.of_node(actor, clock_ms=lambda: 1)
         await uploads.add(1, repository_id, oid, len(content), chunks(), origin)
 
     askers = [("a", "alice")] * 20 + [("a", "bob"), ("missing", "alice")]

@@ -163,7 +163,7 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
         key = view_of(api, "r").repository_id
         for pause_s in 60, 0:
             node.core.condition = CoreCondition(deletion_pause_s=pause_s)
-            node.do(node.edge.pruning.prune_if_worthwhile(key, "r", Origin.new("test")))
+            node.do(node.edge.pruning.prune_if_worthwhile(key, "r", Origin.of_node("test")))
             assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
 
 
@@ -185,12 +185,12 @@ def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypa
 
         async def cut():
             node.core.before_prune = None
-            await node.edge.history_cuts.cut(Origin.new("test"), node.edge.clock.now_ms())
+            await node.edge.history_cuts.cut(Origin.of_node("test"), node.edge.clock.now_ms())
 
         if is_cut_first:
             node.do(cut())
         else:
-            node.do(node.edge.history_cuts.cut(Origin.new("test"), 1))  # only advances log time
+            node.do(node.edge.history_cuts.cut(Origin.of_node("test"), 1))  # only advances log time
             node.core.before_prune = cut
 
         with pytest.raises(HistoryWasCut):

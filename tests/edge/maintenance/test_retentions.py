@@ -25,7 +25,7 @@ def api(tmp_path, monkeypatch):
 
 
 def propose(server, **body):
-    command = Origin.new("admin", clock_ms=server.edge.clock.now_ms).command()
+    command = Origin.of_node("admin", clock_ms=server.edge.clock.now_ms).command()
     command.MergeFrom(log_pb2.Command(**body))
     server.do(server.core.propose(1, command, 10))
 

@@ -35,7 +35,9 @@ def clocks_ahead(api):
     edge, real_ns = api.under_test.edge, time.time_ns
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: real_ns() + JUMP_S * 10**9)
-        api.under_test.do(edge.history_cuts.cut(Origin.new("test"), 1))  # an entry in each group
+        api.under_test.do(
+            edge.history_cuts.cut(Origin.of_node("test"), 1)
+        )  # an entry in each group
         api.under_test.do(edge.directory.confirm())
         yield
 
@@ -98,7 +100,7 @@ def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path)
     client.repositories.delete(purged.path)
     assert run("repo", "purge", purged.path, "--yes").exit_code == 0
     with clocks_ahead(api):
-        command = Origin.new("test").command()
+        command = Origin.of_node("test").command()
         command.empty_tombstones.repository_ids.append(gone.repository_id)
         api.under_test.do(api.under_test.edge.core.propose(1, command, 10))
     expired = run("user", "add", "newcomer").stderr
@@ -139,7 +141,7 @@ def test_nothing_comes_back_whose_files_may_be_gone(api, client, team, cause):
     cut_ms = node.edge.clock.now_ms() + 1
     with clocks_ahead(api):
         if cause == "history was cut":
-            node.do(node.edge.history_cuts.cut(Origin.new("test"), cut_ms))
+            node.do(node.edge.history_cuts.cut(Origin.of_node("test"), cut_ms))
         else:
             node.core.condition.deletion_pause_s = 0
     assert path in rewind(client).unrecoverable
@@ -203,6 +205,6 @@ def test_a_wrong_clock_is_refused_and_an_interrupted_run_is_finished(api, client
         rewind(client)
     request = RewindTimeRequest(now={"seconds": int(time.time())})
     with mock.patch.object(core, "propose", without_directory), pytest.raises(OutcomeUnknown):
-        api.under_test.do(api.under_test.edge.time_rewind.run(request, Origin.new("test")))
+        api.under_test.do(api.under_test.edge.time_rewind.run(request, Origin.of_node("test")))
     assert [one.id for one in rewind(client).issued] == [late.id]
     assert not rewind(client).was_ahead

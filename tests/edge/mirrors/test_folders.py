@@ -417,7 +417,7 @@ def test_the_next_reader_finishes_an_interrupted_creation(api, old, follow, team
 
 
 def delete_without_release(api, old):
-    command = Origin.new("admin").command()
+    command = Origin.of_node("admin").command()
     command.delete_repository.repository_id = old.client.repositories.get(old.path).repository_id
     api.under_test.do(api.under_test.core.propose(1, command, 1))
 

@@ -460,7 +460,7 @@ def test_a_pause_keeps_the_mirror_of_all_but_a_purged_repository(api, old, clien
     for path in old.path, f"{old.path}-purged":
         keys.append(client.repositories.create(path).repository_id)
         client.mirrors.add(path, old.url, "push")
-        command = Origin.new("admin").command()
+        command = Origin.of_node("admin").command()
         command.delete_repository.repository_id = keys[-1]
         command.delete_repository.retention_ms = 1
         api.under_test.do(core.propose(1, command, 1))

@@ -108,7 +108,9 @@ def grants(api, folder):
 
 
 def change(api, **kind):
-    proposal = api.under_test.edge.access_changes.propose(ChangeAccess(**kind), Origin.new("admin"))
+    proposal = api.under_test.edge.access_changes.propose(
+        ChangeAccess(**kind), Origin.of_node("admin")
+    )
     api.under_test.do(proposal)
 
 

@@ -102,7 +102,7 @@ class Paths:
 
     def rename_to_reserved(self, path):
         server = self.api.under_test
-        server.do(server.edge.repositories.reservations.reserve(path, Origin.new("gone")))
+        server.do(server.edge.repositories.reservations.reserve(path, Origin.of_node("gone")))
         return self.rename(path)
 
 
@@ -218,7 +218,9 @@ def test_the_grants_of_an_interrupted_fork_pass_to_no_other_repository(api, rest
 def test_only_the_path_of_a_deleted_repository_is_released(api, client, path):
     server, paths = api.under_test, Paths(api, client)
     repositories = server.edge.repositories
-    reserved = server.do(repositories.reservations.reserve(f"{path}-new", Origin.new("creator")))
+    reserved = server.do(
+        repositories.reservations.reserve(f"{path}-new", Origin.of_node("creator"))
+    )
     request = paths.delete(path)
     with next(at_every_step(server, "crash")):
         request()

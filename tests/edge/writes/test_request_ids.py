@@ -35,10 +35,10 @@ def test_an_id_tells_when_it_was_made() -> None:
 
 def test_a_repeat_is_first_seen_when_the_request_was_made() -> None:
     made = new_request_uuid(1_700_000_000_000)
-    origin = Origin.new("a", made.bytes, lambda: 1_700_000_999_000)
+    origin = Origin.of_node("a", made.bytes, lambda: 1_700_000_999_000)
     assert origin.first_seen_ms == 1_700_000_000_000
     assert origin.step("x").first_seen_ms == origin.first_seen_ms
-    other = Origin.new("a", uuid.uuid4().bytes, lambda: 1_700_000_999_000)
+    other = Origin.of_node("a", uuid.uuid4().bytes, lambda: 1_700_000_999_000)
     assert other.first_seen_ms == 1_700_000_999_000
 
 

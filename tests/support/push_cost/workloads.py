@@ -9,6 +9,7 @@ from dulwich.objects import Blob, Commit, Tree
 from quorepo.cluster.state.changes import Changes
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.wiring.edge import open_edge
 from quorepo.storage.processes.logs import configure_logging
 from support.edge import TOKEN, edge_config
@@ -79,7 +80,8 @@ class _Site:
             await asyncio.sleep(_PUSH_S * len(pushes))
             pushed += len(pushes)
             if polls and pushed % _PUSHES_PER_POLL == 0:
-                await self._merges.step()
+                with as_node():
+                    await self._merges.step()
         self._core.sync()
 
     async def _push_one(self, branch, body):
@@ -88,13 +90,15 @@ class _Site:
 
     async def merge(self):
         """Starts the merge that is due, and returns when it is applied."""
-        await self._merges.step()
+        with as_node():
+            await self._merges.step()
         while not self._core.commands[-1].HasField("replace_packs"):
             await asyncio.sleep(_PUSH_S)
         await asyncio.sleep(_PUSH_S)
 
     async def pack_count(self, path):
-        return len((await self._edge.reads.open(path)).pack_digests)
+        with as_node():
+            return len((await self._edge.reads.open(path)).pack_digests)
 
 
 async def _count(site, packs_max):

@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
+from quorepo.rpc.edge.request.callers import NODE_ITSELF
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes import reservations
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
@@ -153,7 +154,7 @@ class _World:
         return made[0]
 
     def _origin(self) -> Origin:
-        return Origin("somebody", uuid.uuid4().bytes, self.machines[1].log.now_ms)
+        return Origin("somebody", uuid.uuid4().bytes, self.machines[1].log.now_ms, NODE_ITSELF)
 
     async def _holder(self, path: str) -> Reservation | None:
         await self._pause()

@@ -53,6 +53,7 @@ from quorepo.rpc.edge.request.request_context import (
     count_received,
     count_sent,
     current_request,
+    required_request,
     user_served,
 )
 from quorepo.rpc.edge.request.request_digest import LONG_FORM_LEVEL
@@ -91,9 +92,7 @@ _HEADER_TIMEOUT_S = 10
 
 def caller() -> Identity:
     """Returns who makes the call that is being served; only inside a service method."""
-    ctx = current_request()
-    assert ctx is not None
-    return ctx.identity
+    return required_request().identity
 
 
 class HttpBody(abc.ABC):

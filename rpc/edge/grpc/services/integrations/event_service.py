@@ -32,7 +32,7 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.request.request_context import current_request, user_served
+from quorepo.rpc.edge.request.request_context import required_request, user_served
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.slots import OwnSlots
 from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
@@ -113,8 +113,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
 
     async def _open(self, request: event_pb2.WatchRequest) -> EventStream:
         """Authorizes a watch, and returns its stream at the requested start."""
-        ctx = current_request()
-        assert ctx is not None, "every protocol serves its requests inside a context"
+        ctx = required_request()
         path = await self._present_path(request) if request.repository_id else request.repository
         if path:
             await self._guard.authorize("read", path)
@@ -142,8 +141,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
     async def _watch(
         self, request: event_pb2.WatchRequest, stream: EventStream
     ) -> AsyncGenerator[event_pb2.WatchResponse]:
-        ctx = current_request()
-        assert ctx is not None, "every protocol serves its requests inside a context"
+        ctx = required_request()
         feed, now = self._feed, asyncio.get_running_loop().time
         with feed.watching(stream) as watcher:
             yield stream.progress()

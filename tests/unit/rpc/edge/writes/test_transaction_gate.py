@@ -97,7 +97,7 @@ def token(*actions):
 
 async def test_the_nodes_own_work_passes_no_rule(node, app):
     node.rule(app, "main", no_delete=True)
-    proposal = await proposed(node, app, DELETION, origin=Origin.new("node"))
+    proposal = await proposed(node, app, DELETION, origin=Origin.of_node("node"))
 
     verdict = await node.edge.gate.check(proposal)
     assert not verdict.refused
