@@ -1,7 +1,7 @@
-"""The follower's side of the log: it takes or refuses entries, and replies once they are durable.
+"""Handles AppendEntries on a follower: accepts or rejects entries, and replies after the sync.
 
 Owns the rules of AppendEntries (Raft 5.3), the check for packs before an append, and the replies
-that wait for the journal's sync. Must not know how the leader chooses what to send.
+that wait for the journal's sync.
 
 This avoids pysyncobj's defects S1 (it deletes all entries after prev, even matching ones), S2 and
 D5 (it commits entries that were never compared) and S6 (its replies have no term).
@@ -63,9 +63,10 @@ class Appending:
     # ---- taking entries
 
     def handle_idle_heartbeat(self, node: Node, message: AppendEntries) -> bool:
-        """Handles the most common append without a turn; returns False for any other.
+        """Handles a heartbeat that changes nothing, as a fast path around `RaftGroup.turn`; returns
+        False for any other append.
 
-        A heartbeat that changes nothing here need not wait for the journal.
+        Such a heartbeat need not wait for the journal.
         """
         engine = self._engine
         index = message["prev_log_index"]
@@ -273,6 +274,9 @@ class Appending:
         self._engine.gate.want(self._engine.group, needs, node.id)
 
     def packs_wake_at(self) -> float:
+        """Returns when `check_packs` must retry fetching the missing packs; infinite if none are
+        missing.
+        """
         return self._held_back.retry_at if self._held_back is not None else math.inf
 
     def check_packs(self, *, arrived: bool = False) -> None:
@@ -320,7 +324,9 @@ class Appending:
         self._replies.append((node, reply))
 
     def acknowledge_to(self, node: Node, index: int) -> None:
-        """Reports that the logs match up to `index`, and forgets any held-back entry."""
+        """Acknowledges to the leader that the logs match up to `index`, and drops any entry that
+        was waiting for its packs.
+        """
         self._held_back = None
         self._queue_reply(node, True, index + 1, index)
 

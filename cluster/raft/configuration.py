@@ -1,8 +1,8 @@
-"""Which replicas a group has, as its log says, and which changes of that are safe.
+"""Tracks a Raft group's configuration (its voters and learners), and validates changes to it.
 
 Owns: the configuration in force (the newest in the log, committed or not: Ongaro's dissertation,
-4.1), reverting when the log is truncated, and the rule that one change differs in one replica.
-Pure; must not know of messages.
+4.1), reverting when the log is truncated, and the rule that one change differs in one replica. It
+does no I/O.
 
 Defect S3 of pysyncobj: its guard "one change at a time" never fires, and after a restart it knows
 the configuration from applied entries only. Both gave two leaders in one term.
@@ -31,7 +31,7 @@ class ConfigurationHistory:
 
     @property
     def current(self) -> log_pb2.Configuration:
-        """The configuration in force."""
+        """The active configuration: the newest in the log, committed or not."""
         return self._known[-1].configuration
 
     @property
@@ -57,20 +57,20 @@ class ConfigurationHistory:
         self._known = [_Logged(index, configuration)]
 
     def commit(self, index: int) -> None:
-        """Forgets the configurations that a committed one, up to `index`, has superseded."""
+        """Drops the configurations older than the newest one committed up to `index`."""
         while len(self._known) > 1 and self._known[1].log_index <= index:
             del self._known[0]
 
 
 def voters_of(configuration: log_pb2.Configuration) -> frozenset[str]:
-    """The ids of the replicas that are counted."""
+    """Returns the ids of the configuration's voters, without its learners."""
     return frozenset(r.replica_id for r in configuration.replicas if r.votes)
 
 
 def describe_change(
     current: log_pb2.Configuration, proposed: log_pb2.Configuration, leader: str
 ) -> str:
-    """Why a leader must not append `proposed`; empty when it may.
+    """Returns why changing the configuration to `proposed` is unsafe, or "" if it is safe.
 
     Two configurations whose voters differ in one replica have no two disjoint majorities, so any
     majority of one sees what a majority of the other decided (dissertation, 4.1). A new replica

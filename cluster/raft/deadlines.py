@@ -1,7 +1,7 @@
-"""The engine's waits and their deadlines. Must not know what a caller waits for.
+"""Enforces the timeouts of pending requests to the Raft thread.
 
-Every wait ends by its deadline at the latest. pysyncobj, in contrast, never calls some callbacks
-when a connection is reset.
+Every request completes by its deadline at the latest. pysyncobj, in contrast, never calls some
+callbacks when a connection is reset.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ class Wait[T]:
 
     @property
     def done(self) -> bool:
-        """Whether the answer was given."""
+        """Whether the request has completed, with a result or an error."""
         return self.future.done()
 
     def expire(self) -> None:
-        """Ends the wait at its deadline, with the outcome known by then."""
+        """Completes the request when its deadline passes, with the outcome known by then."""
         self._fail(self.late)
 
     def stop(self) -> None:
-        """Ends the wait because the host stops, with the outcome known by then."""
+        """Completes the request at shutdown, with the outcome known by then."""
         self._fail("the node is stopping")
 
     def _fail(self, why: str) -> None:
@@ -66,20 +66,20 @@ class Deadlines:
             self._compact_at = max(_COMPACT_ABOVE, 2 * len(self._heap))
 
     def next(self) -> float:
-        """The earliest deadline of an open wait; infinite if no wait is open."""
+        """Returns the earliest deadline of a pending request; infinite if there is none."""
         while self._heap and self._heap[0][2].done:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else math.inf
 
     def expire(self, now: float) -> None:
-        """Ends every wait whose deadline passed."""
+        """Times out every pending request whose deadline has passed."""
         while self._heap and self._heap[0][0] <= now:
             wait = heapq.heappop(self._heap)[2]
             if not wait.done:
                 wait.expire()
 
     def stop(self) -> None:
-        """Ends every wait: the host ends."""
+        """Aborts every pending request, because the Raft host is shutting down."""
         waits = [wait for _, _, wait in sorted(self._heap)]
         self._heap.clear()
         for wait in waits:

@@ -1,7 +1,7 @@
 """Durable file operations for Raft. A failure of any of them ends the process.
 
 Owns: turning any OSError into a FatalError that names the file and what to do; replacing a file
-durably; the lock of a folder. Must not know what is in the files.
+durably; the lock of a folder.
 
 After a failed fsync the kernel may mark the lost pages clean, so that the next fsync succeeds
 without having written them (Rebello et al., "Can Applications Recover from fsync Failures?",
@@ -42,7 +42,7 @@ _FREE_SPACE = "this node keeps restarting while its disk is full; free space or 
 
 @contextlib.contextmanager
 def fatal_on_os_error(action: str, path: Path) -> Iterator[None]:
-    """Turns an OSError in the body into the end of this process.
+    """Converts an OSError in the `with` block into a FatalError, which terminates the process.
 
     Args:
         action: what failed, as in "cannot {action} {path}".
@@ -84,7 +84,8 @@ def sync_directory(path: Path) -> None:
 
 
 def replace_durably(path: Path, chunks: Sequence[bytes], failpoint_prefix: str) -> None:
-    """Gives `path` the content `chunks`, durable on return; a crash before leaves the old content.
+    """Atomically and durably replaces the file's content with `chunks`; a crash leaves the old
+    content or the new.
 
     Write to a temporary name, fsync, rename, fsync of the folder. Failpoints: `failpoint_prefix`
     with each of `REPLACE_EDGES`. Raises FatalError on any I/O error.

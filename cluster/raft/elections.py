@@ -1,7 +1,7 @@
 """Electing a leader: pre-vote, votes, stepping down and fast failover.
 
-Owns the election deadline and the votes of this replica's campaign. Must not know more of the log
-than its last index and term, nor the followers' progress. pysyncobj starts the election itself.
+Owns the election deadline and the votes of this replica's campaign. pysyncobj starts the election
+itself.
 
 Safety rests on two rules: a replica gives one durable vote per term, and a candidate counts
 distinct voters of the configuration in force (Raft 5.2, 5.4.1). Pre-vote, sticking to a leader and
@@ -65,7 +65,9 @@ class Elections:
     # ---- what a tick does
 
     def note_peer_met(self) -> None:
-        """Notes that a peer has checked this replica's disk and accepted the connection."""
+        """Records that a peer has accepted a connection, after checking that this replica's disk
+        was not rolled back.
+        """
         self._met_a_peer = True
 
     def _may_vote(self) -> bool:
@@ -77,7 +79,7 @@ class Elections:
         return self._met_a_peer or not self._engine.other_voters
 
     def own_replica(self) -> log_pb2.Replica | None:
-        """This replica in the configuration in force; None when it is not part of it."""
+        """Returns this replica's record in the active configuration; None if not a member."""
         current = self._engine.history.current
         if self._own_in is not current:
             own = (r for r in current.replicas if r.replica_id == self._engine.me.id)
@@ -104,7 +106,7 @@ class Elections:
         return max(self._election_deadline, silent_since + patience_s)
 
     def election_wake_at(self) -> float:
-        """When `decide_election` has something to do next."""
+        """Returns when the election timer next expires; infinite on a leader."""
         return math.inf if self._engine.is_leader else self._campaigns_at()
 
     def decide_election(self) -> None:
@@ -169,7 +171,7 @@ class Elections:
             self._election_deadline = engine.now + engine.election_timeout_s()
 
     def note_leader_lost(self, node: Node) -> None:
-        """Brings the election forward if `node`, whose connection broke, was the leader."""
+        """Shortens the election timeout if `node`, whose connection broke, was the leader."""
         if node != self._contact or self._engine.is_leader:
             return
         self._contact_lost = True
@@ -196,7 +198,7 @@ class Elections:
         self._pre_votes = None
 
     def note_contact(self, node: Node) -> None:
-        """Postpones the election, because the leader of the current term was heard."""
+        """Resets the election timer, because a message from the current term's leader arrived."""
         engine = self._engine
         self._contact = node
         self._contact_at = engine.now

@@ -105,7 +105,10 @@ class NothingToPoll:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hooks:
-    """The callbacks from the Raft engine to its group. No other call goes in that direction."""
+    """The callbacks through which pysyncobj's overridden methods call into the Raft group.
+
+    No other call goes in that direction.
+    """
 
     become_leader: Callable[[], None]
     state_changed: Callable[[int, int], None]  # old state, new state
@@ -245,7 +248,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__readonlyNodes = learners
 
     def is_majority(self, nodes: set[Node]) -> bool:
-        """Whether these voters, this replica among them, are more than half of all voters."""
+        """Returns whether these voters, with this replica, are more than half of all voters."""
         return 2 * len(nodes & (self.other_voters | {self.me})) > len(self.other_voters) + 1
 
     def queue_command(self, kind: int, payload: bytes, callback: Callback) -> None:
@@ -253,7 +256,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._applyCommand(payload, callback, kind)
 
     def has_commands(self) -> bool:
-        """Whether the queue holds a command."""
+        """Returns whether the queue holds a command."""
         return bool(self._SyncObj__commandsQueue._FastQueue__queue)
 
     def next_command(self) -> tuple[bytes, Any]:
@@ -296,7 +299,9 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.rng.uniform(low, high)
 
     def present_decisions(self) -> None:
-        """Sets each deadline of pysyncobj to "passed" or "never" for its next tick."""
+        """Sets each of pysyncobj's timers to "expired" or "never" before its tick, so that our
+        clock decides when they fire.
+        """
         self._SyncObj__raftElectionDeadline = _PASSED if self.may_be_elected else _NEVER
         if not self.is_leader:
             return  # only a leader uses the other deadlines

@@ -1,9 +1,9 @@
 """Encodes and decodes a log entry: its kind, when the leader appended it, and its payload.
 
 Owns the framing, which pysyncobj's first byte begins: 0 a command, 1 a no-op, 2 a configuration.
-Then come 8 bytes, big-endian: Unix time in ms (log_time.py). Only the entry at index 1, the same
-in every log, is the single byte that pysyncobj writes. Must not know what a command means.
-Nothing is pickled (defect X2): type 3, pysyncobj's VERSION, and everything unknown are refused.
+Then come 8 bytes, big-endian: Unix time in ms (log_time.py). Only the entry at index 1, the same in
+every log, is the single byte that pysyncobj writes. Nothing is pickled (defect X2): type 3,
+pysyncobj's VERSION, and everything unknown are refused.
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ _KINDS: dict[int, EntryKind] = {COMMAND: "command", NO_OP: "noop", CONFIGURATION
 
 
 class EntryId(NamedTuple):
-    """What identifies a log entry, also if its leader was reverted (cluster/raft/reverts.py)."""
+    """Identifies a log entry by index, term and checksum.
+
+    The checksum tells entries apart even if their leader was rolled back to a VM snapshot
+    (cluster/raft/reverts.py).
+    """
 
     index: int  # type: ignore[assignment]
     term: int
@@ -42,12 +46,12 @@ def checksum_of(data: bytes) -> int:
 
 
 def encode_entry(kind: int, time_ms: int, payload: bytes) -> bytes:
-    """The bytes that go into the log."""
+    """Serializes a log entry: a header with its kind and time, then the payload."""
     return _HEADER.pack(kind, time_ms) + payload
 
 
 def decode_entry(group: int, index: int, term: int, data: bytes) -> Entry:
-    """A log entry as the state machine sees it. Raises ValueError when it is not one."""
+    """Returns a log entry as the state machine sees it. Raises ValueError when it is not one."""
     if index == 1 and data == FIRST_ENTRY:
         return Entry(group, index, term, 0, "noop", b"")
     if len(data) < _HEADER.size:
@@ -59,7 +63,9 @@ def decode_entry(group: int, index: int, term: int, data: bytes) -> Entry:
 
 
 def check_entry(index: int, data: bytes) -> None:
-    """Raises ValueError unless `data`, which a peer sent, may stand in a log at `index` > 1."""
+    """Raises ValueError unless `data`, which a peer sent, is a well-formed log entry for `index` >
+    1.
+    """
     if len(data) < _HEADER.size:
         raise ValueError(f"log entry {index} has only {len(data)} bytes")
     if data[0] not in _KINDS:
@@ -69,22 +75,25 @@ def check_entry(index: int, data: bytes) -> None:
 
 
 def is_command(data: bytes) -> bool:
-    """Whether the entry is for the state machine."""
+    """Returns whether the entry is for the state machine."""
     return data[0] == COMMAND
 
 
 def is_configuration(data: bytes) -> bool:
-    """Whether the entry changes the set of replicas."""
+    """Returns whether the entry changes the set of replicas."""
     return data[0] == CONFIGURATION
 
 
 def payload_of(data: bytes) -> bytes:
-    """The entry without the framing."""
+    """Returns a serialized entry's payload, without its header."""
     return data[_HEADER.size :]
 
 
 def decode_configuration(data: bytes) -> log_pb2.Configuration:
-    """The configuration in an entry. Raises ValueError if it does not parse or has no voter."""
+    """Returns the configuration in an entry.
+
+    Raises ValueError if it does not parse or has no voter.
+    """
     try:
         configuration = log_pb2.Configuration.FromString(payload_of(data))
     except DecodeError as error:

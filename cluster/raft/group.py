@@ -248,7 +248,7 @@ class RaftGroup:
                 assert_never(message)
 
     def submit_read(self, read: Read) -> None:
-        """Queues a linearizable read of this node; `serve_reads` or a turn has to follow."""
+        """Queues a local linearizable read; the caller must then call `serve_reads` or `turn`."""
         self.reads.submit_read(read)
         self.has_read_work = True
 
@@ -278,7 +278,8 @@ class RaftGroup:
     # ---- one turn
 
     def send_idle_heartbeats(self, now: float) -> bool:
-        """Sends a leader's heartbeats if nothing else is due; returns False if a turn is needed.
+        """Sends a leader's heartbeats, as a fast path for an idle group; returns False if `turn`
+        must run instead.
 
         The host calls this only if nothing has happened to the group since its last turn.
         """
@@ -299,14 +300,21 @@ class RaftGroup:
         return True
 
     def serve_reads(self, now: float) -> None:
-        """Advances the waiting reads without a full turn, for a group that has had only reads since
-        its last turn. Under load, that replaces half of all turns."""
+        """Advances the pending reads, as a fast path around `turn`.
+
+        It is for a group that has had only reads since its last turn. Under load, that replaces
+        half of all turns.
+        """
         self.engine.now = now
         self._send_pending()
         self._hand_over()
 
     def turn(self, now: float) -> None:
-        """Does everything that is due. The host then syncs the journal and calls `after_sync`."""
+        """Runs one iteration of the group's Raft loop: expires timeouts, ticks the engine and sends
+        pending messages.
+
+        The host then syncs the journal and calls `after_sync`.
+        """
         engine = self.engine
         engine.now = now
         engine.deadlines.expire(now)
@@ -331,7 +339,9 @@ class RaftGroup:
             self.replication.replicate()
 
     def after_sync(self, now: float) -> None:
-        """Sends the replies and hands over the entries that waited for the journal's sync."""
+        """Sends the acknowledgements and submits entries for apply, once the journal has synced
+        them.
+        """
         self.engine.now = now
         self.appending.send_replies()
         self._hand_over()
@@ -480,7 +490,9 @@ class RaftGroup:
     # ---- status
 
     def promises_of(self, replica_id: str) -> Promised:
-        """Returns the lowest term and log index that the replica's disk must still have."""
+        """Returns the term and log index that a peer has acknowledged, and so must still have on
+        disk.
+        """
         return self.promises.promised_by(Node(replica_id), leading=self.engine.is_leader)
 
     def role(self) -> Role:
@@ -534,7 +546,9 @@ class RaftGroup:
         )
 
     def status_key(self) -> tuple[object, ...]:
-        """The fields of the status whose changes are published at once."""
+        """Returns the status fields, such as role, leader and term, whose changes must be published
+        immediately.
+        """
         engine = self.engine
         return (
             engine.state,
@@ -566,5 +580,5 @@ class RaftGroup:
         )
 
     def stop(self) -> None:
-        """Ends every wait with the outcome that is known now."""
+        """Aborts every pending request at shutdown, with the outcome known so far."""
         self.engine.deadlines.stop()

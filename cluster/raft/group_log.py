@@ -1,7 +1,6 @@
 """One group's log and vote, on top of the node's journal and the group's vote file.
 
-Owns the checks that protect committed entries. Must not know of messages, elections or files. Only
-the Raft thread calls it.
+Owns the checks that protect committed entries. Only the Raft thread calls it.
 
 pysyncobj gets this log as its journal, but uses it only for term and vote. The engine
 overrides or refuses every method by which its tick would read or change entries.
@@ -73,14 +72,17 @@ class GroupLog:
 
     @property
     def durable_index(self) -> int:
-        """The last synced entry: all that may be acknowledged or counted for this replica."""
+        """The index of the last synced entry; no later one may be acknowledged or counted."""
         return self._journal.durable_index(self._group)
 
     def has(self, index: int) -> bool:
         return self.first_index <= index <= self.last_index
 
     def term_at(self, index: int) -> int:
-        """The term of an entry, without a read. Raises FatalError if the log lacks the entry."""
+        """Returns the term of an entry, without a read.
+
+        Raises FatalError if the log lacks the entry.
+        """
         term = self._journal.term_at(self._group, index)
         if term is None:
             raise FatalError(
@@ -110,13 +112,13 @@ class GroupLog:
         return checksum
 
     def has_another(self, entry: EntryId) -> bool:
-        """Returns whether the log is known to have other content under that index and term."""
+        """Returns whether the log has this index and term with a different checksum."""
         if not entry.checksum or self._journal.term_at(self._group, entry.index) != entry.term:
             return False
         return self.checksum_at(entry.index) not in (0, entry.checksum)
 
     def read(self, start: int, stop: int, bytes_max: int) -> list[LogEntry]:
-        """Entries from `start` up to, not including, `stop`.
+        """Returns entries from `start` up to, not including, `stop`.
 
         Args:
             bytes_max: limits the sum of their data; the first entry comes however large it is.
@@ -171,17 +173,21 @@ class GroupLog:
         return self._journal.record_bytes(self._group)
 
     def first_within(self, bytes_max: int) -> int:
-        """Returns the first index of the longest log suffix that fits in `bytes_max` and, if
-        `holds_back` is true, frees the old segments."""
+        """Returns the index at which to compact the log so that at most `bytes_max` of it remain.
+
+        If `holds_back` is true, the index is also late enough to free the old segments.
+        """
         first = self._journal.first_within(self._group, bytes_max)
         return max(first, self._first_to_keep(bytes_max))
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
-        """Whether the entries from `start` on take more than `bytes_max`."""
+        """Returns whether the entries from `start` on take more than `bytes_max`."""
         return self._journal.exceeds(self._group, start, bytes_max)
 
     def holds_back(self, bytes_max: int) -> bool:
-        """Returns whether this log should be compacted to `bytes_max`, to free old segments."""
+        """Returns whether this log keeps old journal segments from being deleted, and should be
+        compacted to `bytes_max`.
+        """
         return self._first_to_keep(bytes_max) > self.first_index
 
     def _first_to_keep(self, bytes_max: int) -> int:
@@ -190,7 +196,9 @@ class GroupLog:
         return self._journal.first_copied(self._group) if too_long else self.first_index
 
     def wipe(self, index: int) -> dict[int, int]:
-        """Takes the dropped entries before `index` off the disk; see `Journal.wipe`."""
+        """Prepares to erase the already compacted entries before `index` from the disk; see
+        `Journal.wipe`.
+        """
         return self._journal.wipe(self._group, index)
 
     def free_segment(self) -> bool:
@@ -219,7 +227,8 @@ class GroupLog:
 def prepare_for_repair(
     journal: Journal, group: int, votes: VoteFile, index: int, term: int
 ) -> bool:
-    """Prepares a stopped replica for a snapshot after the committed entry (index, term).
+    """Prepares a stopped replica's log and vote for replacing its damaged state by a snapshot at
+    the committed entry (index, term).
 
     Returns False if the snapshot is too old: the log could not continue it, and restarting the log
     would drop entries that this replica has acknowledged. Raises FatalError if log or vote is lost.

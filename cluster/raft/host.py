@@ -6,8 +6,6 @@ leave only after that sync.
 
 Nothing in a step blocks but the sync. Any exception ends the process through `on_fatal`: after a
 failed write, or in a state that the rules exclude, continuing could lose or invent data.
-
-Must not know what a command means, where packs lie, or how messages travel.
 """
 
 from __future__ import annotations
@@ -141,7 +139,10 @@ class RaftHost:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends the thread, and every wait with the outcome known then. Idempotent."""
+        """Stops the Raft thread, and aborts every pending request with the outcome known so far.
+
+        Idempotent.
+        """
         self._inbox.stop()
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join()
@@ -233,11 +234,14 @@ class RaftHost:
                 self._touched.add(message.group)
 
     def serve(self, connection: Connection) -> None:
-        """Has the Raft thread serve `connection`, which it closes when it ends. Thread-safe."""
+        """Registers a socket with the Raft thread's poller; the thread closes it on exit.
+
+        Thread-safe.
+        """
         self._inbox.serve(connection)
 
     def release(self, connection: Connection) -> None:
-        """Closes a connection that was given to `serve`. Thread-safe."""
+        """Unregisters and closes a connection that was passed to `serve`. Thread-safe."""
         self._inbox.release(connection)
 
     def peer_connected(self, replica_id: str) -> None:
@@ -357,7 +361,9 @@ class RaftHost:
             self._groups[group].submit_read(read)
 
     def wait_for_leader(self, group: int, timeout_s: float) -> Future[str]:
-        """The replica id of the leader; the future raises Unavailable after `timeout_s`."""
+        """Waits until the group has a leader; the future gives its replica id, or raises
+        Unavailable after `timeout_s`.
+        """
         wait = LeaderWait(self._monotonic() + timeout_s)
         self._post_to(group, self._groups[group].wait_for_leader, wait)
         return wait.future
@@ -371,7 +377,11 @@ class RaftHost:
         return transfer.future
 
     def rank_successors(self, group: int, ranks: Mapping[str, int]) -> None:
-        """Sets `GroupStatus.successor_ranks`. Thread-safe."""
+        """Sets the order of preference among replicas for a leadership transfer
+        (`GroupStatus.successor_ranks`).
+
+        Thread-safe.
+        """
 
         def run() -> None:
             self._touched.add(group)
@@ -413,7 +423,7 @@ class RaftHost:
     # ---- maintenance: what must happen on the Raft thread, between two turns
 
     def run_on[T](self, group: int, action: Callable[[RaftGroup], T]) -> Future[T]:
-        """Runs `action` while nothing else happens to the group. Thread-safe.
+        """Runs `action` on the Raft thread, with exclusive access to the group. Thread-safe.
 
         It must be quick. The future raises Unavailable when the host stops before; an exception of
         `action` ends the process.
@@ -428,7 +438,10 @@ class RaftHost:
         return wait.future
 
     def extents(self) -> Future[dict[int, LogExtent]]:
-        """How long the log of each group and the whole journal are. Thread-safe."""
+        """Returns a future of the size of each group's log and of the whole journal.
+
+        Thread-safe.
+        """
         wait: Wait[dict[int, LogExtent]] = Wait()
 
         def run() -> None:  # it changes nothing, so no group needs a turn
@@ -485,11 +498,11 @@ class Inbox:
             waiter.stop()
 
     def serve(self, connection: Connection) -> None:
-        """Has the thread serve `connection`, which it closes when it ends."""
+        """Registers a socket with the poller; the Raft thread closes it on exit."""
         self.post(lambda: self._served().add(connection), waiter=connection)
 
     def release(self, connection: Connection) -> None:
-        """Closes a connection that was given to `serve`."""
+        """Unregisters and closes a connection that was passed to `serve`."""
         self.post(lambda: self._served().remove(connection), waiter=connection)
 
     def take(self) -> None:
@@ -511,13 +524,13 @@ class Inbox:
         return True
 
     def stop(self) -> None:
-        """Ends the `wait` that is under way, or else the next one."""
+        """Asks the Raft thread to exit, by interrupting the current or the next `wait`."""
         with self._lock:
             self._stopping = True
             self._wake()
 
     def end(self) -> bool:
-        """Stops all queued waiters; returns False if the inbox had already ended."""
+        """Closes the inbox and aborts all queued requests; returns False if it was closed."""
         with self._lock:
             if self._ended:
                 return False
@@ -558,7 +571,10 @@ class StatusBoard:
         return self._published[group]
 
     def publish(self, changed: Iterable[int], now: float) -> None:
-        """Rebuilds each outdated status that is due. Only the Raft thread calls this."""
+        """Rebuilds the cached status of each group that has changed, if its update is due.
+
+        Only the Raft thread calls this.
+        """
         self._stale.update(changed)
         for number in list(self._stale):
             group = self._groups[number]
@@ -576,5 +592,5 @@ class StatusBoard:
             self._at[number] = now
 
     def wake_at(self) -> list[float]:
-        """When each outdated status is due to be rebuilt."""
+        """Returns when each outdated status is due to be rebuilt."""
         return [self._at[number] + _STATUS_INTERVAL_S for number in self._stale]

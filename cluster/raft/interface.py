@@ -153,7 +153,7 @@ class PackNeed:
 
 
 class ApplySink(Protocol):
-    """Takes committed entries; applies them on a thread of its own."""
+    """The queue to the apply thread, which applies committed entries to the state machine."""
 
     def submit(self, group: int, entries: Sequence[Entry]) -> None:
         """Queues entries in order. Called on the Raft thread; never blocks.
@@ -163,20 +163,28 @@ class ApplySink(Protocol):
         """
 
     def backlog(self, group: int) -> int:
-        """Entries queued and not yet applied; the host holds back above `apply_backlog_max`."""
+        """Returns the number of queued entries not yet applied; above `apply_backlog_max`, the host
+        submits no more.
+        """
 
 
 class PackGate(Protocol):
     """Lets a replica append an entry only once it durably holds the packs that the entry adds."""
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
-        """Packs that `data` adds and this node does not hold. Called on the Raft thread."""
+        """Returns the packs that the command in `data` adds and that this node does not have.
+
+        Called on the Raft thread.
+        """
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
-        """Whether all these packs were requested, and no reachable node had them."""
+        """Returns whether all these packs were requested, and no reachable node had them."""
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
-        """Starts fetching; calls `RaftHost.packs_arrived(group)` afterwards. Never blocks."""
+        """Starts fetching the missing packs, and calls `RaftHost.packs_arrived(group)` afterwards.
+
+        Never blocks.
+        """
 
     def scope(self, data: bytes) -> str:
         """Returns which reads must wait for the command: a repository's id, `EVERY_SCOPE`, or ""
@@ -186,7 +194,11 @@ class PackGate(Protocol):
         """
 
     def may_use_reserve(self, data: bytes) -> bool:
-        """Whether a leader accepts the command while its disk is low. Called on the Raft thread."""
+        """Returns whether the command may use the reserved disk space, so that a leader accepts it
+        even when space is low.
+
+        Called on the Raft thread.
+        """
 
 
 class DiskSpace(Protocol):
@@ -196,10 +208,10 @@ class DiskSpace(Protocol):
     """
 
     def low(self) -> bool:
-        """Whether free space is below the reserve, so that no new write may begin."""
+        """Returns whether free space is below the reserve, so that no new write may begin."""
 
     def full(self) -> bool:
-        """Whether free space is so far below the reserve that even peers' data is refused."""
+        """Returns whether free space is so low that even peers' data is refused."""
 
 
 class AmpleSpace:
@@ -315,7 +327,9 @@ class RaftConfig(BaseModel):
 
     @property
     def catch_up_bytes(self) -> int:
-        """`catch_up_bytes_max` or its default, which respects explicit limits of the log."""
+        """The most bytes of log to retain for a lagging replica: `catch_up_bytes_max`, or a default
+        that is 0 if the log has explicit limits.
+        """
         if self.catch_up_bytes_max is not None:
             return self.catch_up_bytes_max
         limits = {"compaction_entries_min", "compaction_bytes_min", "trailing_entries"}

@@ -1,8 +1,7 @@
 """The journal: one append-only, checksummed log on disk for all Raft groups of a node.
 
 Owns: appending, syncing, truncating, dropping prefixes and reading back, and when a segment begins
-or goes. Must not know of Raft's rules, of pysyncobj (group_log.py is its view of one group), or of
-what entries hold. The format is segment.py's, opening is recovery.py's.
+or goes. The format is segment.py's, opening is recovery.py's.
 
 Rules that everything here follows:
 
@@ -181,25 +180,27 @@ class Journal:
         return self._end is None
 
     def groups(self) -> list[int]:
-        """The groups that have entries, ascending."""
+        """Returns the groups that have entries, ascending."""
         return sorted(group for group, log in list(self._logs.items()) if log.last_index)
 
     def first_index(self, group: int) -> int:
-        """The first entry's index; 0 when the group has no entries."""
+        """Returns the first entry's index; 0 when the group has no entries."""
         return self._logs.get(group, _EMPTY).first_index
 
     def last_index(self, group: int) -> int:
-        """The last entry's index, synced or not; 0 when the group has no entries."""
+        """Returns the last entry's index, synced or not; 0 when the group has no entries."""
         return self._logs.get(group, _EMPTY).last_index
 
     def durable_index(self, group: int) -> int:
-        """The last entry that is synced: all that a replica may acknowledge or count for itself."""
+        """Returns the index of the last synced entry; a replica may acknowledge or count no later
+        one.
+        """
         return self._logs.get(group, _EMPTY).durable_index
 
     # The rest is for the Raft thread.
 
     def term_at(self, group: int, index: int) -> int | None:
-        """The term of an entry; None when it is not in the log (dropped, or not there yet)."""
+        """Returns the term of an entry; None if it was compacted or is not in the log yet."""
         log = self._logs.get(group, _EMPTY)
         return log.term_at(index) if index in log else None
 
@@ -250,7 +251,8 @@ class Journal:
         return [(data, index, log.term_at(index)) for index, data in enumerate(found, start)]
 
     def append(self, group: int, index: int, term: int, data: bytes) -> None:
-        """Adds an entry, durable after `sync` (which 32 MiB of unsynced data cause by themselves).
+        """Appends an entry, which is durable after the next `sync`; 32 MiB of unsynced data trigger
+        a sync.
 
         In a group without entries any index >= 1 may be the first.
 
@@ -339,12 +341,12 @@ class Journal:
         return self._moved_from(log) if is_old else log.first_index
 
     def extent(self) -> tuple[int, int]:
-        """Bytes and number of the segments, as of the last sync."""
+        """Returns the total size in bytes and the number of the segments, as of the last sync."""
         closed = [segment.header.previous_bytes for segment in self._segments.values()][1:]
         return sum(closed) + self._writer.written_bytes, len(self._segments)
 
     def sync(self) -> None:
-        """Makes everything before it durable: one write and one fdatasync, or nothing to do.
+        """Makes all earlier changes durable, with at most one write and one fdatasync.
 
         Raises:
             FatalError: EXIT_IO_ERROR; nothing since the last sync may be acknowledged, ever.
@@ -403,9 +405,10 @@ class Journal:
         return oldest < self._needed
 
     def wipe(self, group: int, index: int) -> dict[int, int]:
-        """Copies the live entries out of segments that may hold a group's dropped entries before
-        `index`, so that `free_segment` removes those segments. Does nothing while the log still has
-        such entries.
+        """Prepares to erase a group's compacted entries before `index` from the disk.
+
+        It copies the live entries out of the segments that may hold those, so that `free_segment`
+        removes the segments. Does nothing while the log still has such entries.
 
         Returns the logs that are too long to be copied out, each with the index to compact it at.
         """
@@ -549,7 +552,7 @@ class SegmentWriter:
         self._batch = batch
 
     def trim(self) -> int:
-        """Makes the file as long as what is written in it, durably; returns that length.
+        """Durably truncates the file's preallocated tail, and returns the new length.
 
         Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
         """
@@ -571,7 +574,7 @@ class SegmentWriter:
             self._descriptor = None
 
     def queue(self, kind: Kind, group: int, index: int, term: int, data: bytes) -> EntryLocation:
-        """Queues a record; returns where it stands after the next `write_batch`."""
+        """Buffers a record, and returns its location after the next `write_batch`."""
         offset = self.written_bytes + BATCH_BYTES + self.queued_bytes
         record = encode_record(self._seed, kind, group, index, term, data)
         self._queue.append(record)
@@ -579,7 +582,7 @@ class SegmentWriter:
         return EntryLocation(self._number, offset, len(data))
 
     def write_batch(self) -> None:
-        """Writes what is queued, maybe nothing, as one batch and waits until the disk has it.
+        """Writes the buffered records, possibly none, as one batch, and syncs the file.
 
         Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
         """
@@ -620,7 +623,7 @@ class SegmentReader:
         self._open: OrderedDict[int, int] = OrderedDict()  # segment number -> descriptor
 
     def read(self, locations: Sequence[EntryLocation]) -> list[bytes]:
-        """The data of the records at `locations`, in that order.
+        """Returns the data of the records at `locations`, in that order.
 
         Raises:
             FatalError: an I/O error, or a record that does not pass any more.

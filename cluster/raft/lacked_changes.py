@@ -1,8 +1,9 @@
-"""Lists for a lagging replica the scopes that its missing committed entries change.
+"""Tells a lagging replica which repositories its unapplied entries change, so that it can serve
+reads of the others.
 
-Every other scope is already as it will be after those entries, so its readers need not wait for
-them. Committed entries never change, so a list stays true whoever leads later. Must not know what a
-scope is.
+A scope is what `PackGate.scope` returns, such as a repository's id. Every other scope is already as
+it will be after those entries, so its readers need not wait for them. Committed entries never
+change, so a list stays true whoever leads later.
 """
 
 from __future__ import annotations
@@ -21,15 +22,20 @@ _BYTES_MAX = 8 * 1024 * 1024
 
 
 class Lag(NamedTuple):
-    """How a replica's state falls short of a read index."""
+    """A lagging replica's applied index, and the scopes (repositories) that may change before it
+    reaches a read index.
+    """
 
     applied_index: int
     scopes: frozenset[str]  # that may lack a change
 
 
 def list_changes(engine: Engine, after: int, up_to: int) -> tuple[dict[str, int], int]:
-    """Returns the index of each scope's last change in a range of the log, and the last index that
-    was read; 0 if the log does not have the range."""
+    """Returns the index of the last change to each scope (repository) in a log range, and the last
+    index read.
+
+    That index is 0 if the log does not have the range.
+    """
     if not engine.log.first_index <= after < up_to:
         return {}, 0
     entries = engine.log.read(after + 1, min(up_to, after + _ENTRIES_MAX) + 1, _BYTES_MAX)
@@ -41,7 +47,9 @@ def list_changes(engine: Engine, after: int, up_to: int) -> tuple[dict[str, int]
 
 
 class LackedChanges:
-    """What leaders have listed of the entries that this replica has not applied."""
+    """Tracks which scopes (repositories) are changed by committed entries that this replica has not
+    applied yet.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -50,7 +58,9 @@ class LackedChanges:
 
     @property
     def known_up_to(self) -> int:
-        """The index up to which every entry is applied or listed."""
+        """The index up to which every entry is either applied, or covered by a leader's list of
+        changes.
+        """
         return max(self._listed_up_to, self._engine.applied_index)
 
     def add(self, changes: Mapping[str, int], up_to: int) -> None:
@@ -63,7 +73,9 @@ class LackedChanges:
             self._listed_up_to = up_to
 
     def lag(self, index: int) -> Lag:
-        """What this replica's state lacks of the entries up to `index`."""
+        """Returns the scopes that may be stale here, because entries up to `index` are not applied
+        yet.
+        """
         applied_index = self._engine.applied_index
         scopes = [scope for scope, at in self._last_change.items() if at > applied_index]
         return Lag(applied_index, frozenset(scopes if index <= self.known_up_to else [EVERY_SCOPE]))

@@ -1,7 +1,7 @@
 """An in-memory index of where a group's entries lie in the journal, with a cache of the newest.
 
-Owns: the positions, terms and sizes of the entries (20 bytes each, in arrays) and a cache of
-recent data, bounded in bytes. Must not know of files; the journal decides what a location means.
+Owns: the positions, terms and sizes of the entries (20 bytes each, in arrays) and a cache of recent
+data, bounded in bytes. It does no I/O; the journal decides what a location means.
 
 Only the Raft thread changes it. `first_index`, `last_index` and `durable_index` are plain integers
 that are replaced, so reading one of them from another thread is safe; two of them together may be
@@ -62,7 +62,8 @@ class LogIndex:
 
     @classmethod
     def without_locations(cls, bounds: LogBounds) -> LogIndex:
-        """Creates the index of a log whose segments are gone.
+        """Creates an index that knows only the log's bounds, for recovery after the segments with
+        its entries were deleted.
 
         Later records must copy or drop its entries.
         """
@@ -105,7 +106,10 @@ class LogIndex:
         return index
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
-        """Whether the entries from `start` on exceed `bytes_max`. Reads no earlier entry."""
+        """Returns whether the entries from `start` on exceed `bytes_max`.
+
+        Reads no earlier entry.
+        """
         sizes = itertools.islice(reversed(self._sizes), max(0, self.last_index + 1 - start))
         return any(total > bytes_max for total in itertools.accumulate(sizes))
 
@@ -113,21 +117,21 @@ class LogIndex:
         return 0 < self.first_index <= index <= self.last_index
 
     def accepts(self, index: int) -> bool:
-        """Whether an entry with this index may come next."""
+        """Returns whether an entry with this index may come next."""
         return index >= 1 and (not self.last_index or index == self.last_index + 1)
 
     def term_at(self, index: int) -> int:
-        """The term of an entry of the log. Raises IndexError for others."""
+        """Returns the term of an entry of the log. Raises IndexError for others."""
         return self._terms[self._position(index)]
 
     def location_of(self, index: int) -> EntryLocation:
-        """Where an entry of the log stands. Raises IndexError for others."""
+        """Returns an entry's location in the journal. Raises IndexError for others."""
         position = self._position(index)
         location = self._locations[position]
         return EntryLocation(location >> 32, location & 0xFFFF_FFFF, self._sizes[position])
 
     def segment_of(self, index: int) -> int:
-        """The number of the segment that holds an entry. Raises IndexError for others."""
+        """Returns the number of the segment that holds an entry. Raises IndexError for others."""
         return self._locations[self._position(index)] >> 32
 
     @property
@@ -141,11 +145,11 @@ class LogIndex:
         return min(self._locations) >> 32
 
     def cached(self, index: int) -> bytes | None:
-        """The data of an entry, if it is in memory."""
+        """Returns the data of an entry, if it is in memory."""
         return self._cache.get(index)
 
     def append(self, index: int, term: int, location: EntryLocation) -> None:
-        """Adds an entry; the caller has asked `accepts`."""
+        """Adds an entry; the caller must have checked its index with `accepts`."""
         if not self.last_index:
             self.first_index = self._base = index
         self._push(term, location)
@@ -153,17 +157,21 @@ class LogIndex:
         self.last_index = index
 
     def remember(self, index: int, data: bytes) -> None:
-        """Keeps the data of the entry just appended in memory."""
+        """Caches the data of the entry that was just appended."""
         self._cache[index] = data
         self._cached_bytes += len(data) + _CACHED_ENTRY_OVERHEAD_BYTES
 
     def forget_beyond(self, cached_bytes_max: int) -> None:
-        """Drops the oldest data from memory down to the bound. All must be in a file."""
+        """Evicts the oldest entries until the cache fits in `cached_bytes_max`.
+
+        All cached entries must already be written to a file.
+        """
         while self._cached_bytes > cached_bytes_max and self._cache:
             self._forget(self._oldest_cached)
 
     def move(self, index: int, term: int, location: EntryLocation) -> bool:
-        """Notes a copy of an entry at a new location; False if it is not a copy of what was there.
+        """Updates an entry's location after it was copied to a newer segment; returns False if the
+        copy does not match.
 
         A log that is moved is moved whole, from its first entry on. So where the originals are gone
         already, the copies take their places from the first one on.

@@ -1,7 +1,7 @@
 """The types of the messages that the replicas of a Raft group exchange.
 
-Owns what each field means. Must not know how a message is encoded (wire.py) or handled (group.py).
-Types and fields are named as in `protos/quorepo/internal/v1/peer.proto`.
+Owns what each field means. Types and fields are named as in
+`protos/quorepo/internal/v1/peer.proto`.
 
 `Message` is a union tagged by "type". Its members are dicts, because pysyncobj builds two of them
 itself, and a dict literal is cheaper than an instance of a class.
@@ -86,7 +86,8 @@ class TermNotice(Header):
 
 
 class Reminder(Header):
-    """Names the `term` and the entries that the receiver has promised to the sender.
+    """Tells a peer which term and entries it has acknowledged, so that it can detect that it was
+    rolled back.
 
     It travels as a term notice with a term that the receiver already has.
     """

@@ -1,4 +1,5 @@
-"""Refuses any pysyncobj but the one that the engine's overrides were written against.
+"""Verifies that the installed pysyncobj is exactly the version for which the engine's overrides
+were written.
 
 Owns: the version and the hashes of its source. Everything in `engine.py` replaces private methods
 by name; a release that moves one line of them would silently bring back a defect that loses

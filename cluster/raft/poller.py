@@ -1,6 +1,6 @@
 """Lets the Raft thread sleep until it is woken or one of its connections is ready.
 
-Owns the waiting and the list of connections. Must not know what they carry.
+Owns the waiting and the list of connections.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ class Stoppable(Protocol):
 
     @property
     def done(self) -> bool:
-        """Whether there is nothing left to stop."""
+        """Whether it has already completed or been closed."""
 
     def stop(self) -> None: ...
 
 
 class Connection(Stoppable, Protocol):
-    """A socket that does not block, served by one thread; `stop` closes it."""
+    """A non-blocking socket that a `Poller` watches on one thread; `stop` closes it."""
 
     events: int  # of select.epoll: what `ready` is called for
 
@@ -53,7 +53,7 @@ class Poller:
         return [descriptor for descriptor, _ in self._epoll.poll(timeout_s)]
 
     def serve(self, ready: Sequence[int]) -> None:
-        """Serves the connections that are ready."""
+        """Calls the handler of each connection whose file descriptor is ready."""
         for descriptor in ready:
             if descriptor == self._bell:
                 os.eventfd_read(self._bell)
@@ -61,24 +61,24 @@ class Poller:
                 connection.ready()
 
     def wake(self) -> None:
-        """Ends the `wait` that is under way, or else the next one."""
+        """Interrupts the current `wait`, or else the next one."""
         os.eventfd_write(self._bell, 1)
 
     def add(self, connection: Connection) -> None:
-        """Serves `connection` from now on, unless it is over already."""
+        """Registers `connection` with epoll, unless it is already closed."""
         if not connection.done:
             self._connections[connection.fileno()] = connection
             self._epoll.register(connection.fileno(), connection.events)
 
     def remove(self, connection: Connection) -> None:
-        """Closes `connection`, if it is not over yet."""
+        """Unregisters and closes `connection`, if it is still open."""
         for descriptor, other in list(self._connections.items()):
             if other is connection:
                 del self._connections[descriptor]
         connection.stop()  # and epoll forgets it
 
     def close(self) -> None:
-        """Closes every connection too; nothing may be called after it."""
+        """Closes the poller and all its connections; it must not be used afterwards."""
         for connection in self._connections.values():
             connection.stop()
         self._connections.clear()

@@ -1,6 +1,6 @@
-"""Tracks what other replicas voted and acknowledged: the least that their disks must still hold.
+"""Tracks each peer's votes and acknowledgements (its promises), to detect a disk rollback.
 
-Owns the promises that stay valid whatever Raft does to a log. Must not know how they are used.
+Owns the promises that stay valid whatever Raft does to a log.
 
     term         it voted, campaigned or acknowledged in this term; its vote file is not older
     acked        (term, index): it acknowledged the log up to `index` while this replica led
@@ -30,7 +30,9 @@ class Promised:
     committed: int = 0
 
     def and_also(self, other: Promised) -> Promised:
-        """Combines two sets of promises."""
+        """Returns the field-wise maximum of two records of a replica's acknowledged term and
+        entries.
+        """
         return Promised(
             max(self.term, other.term),
             max(self.acked, other.acked),
@@ -38,7 +40,9 @@ class Promised:
         )
 
     def broken_by(self, term: int, last_index: int) -> str:
-        """Names the promise that a disk with this term and last index breaks; empty if none."""
+        """Describes which acknowledged term or entry a disk with this term and last index has lost;
+        "" if none.
+        """
         if term < self.term:
             return f"it took part in term {self.term}, and its disk knows term {term}"
         index = self.committed
@@ -59,7 +63,7 @@ class Promises:
         self._led_term = 0
 
     def note_leading(self) -> None:
-        """Notes that the coming acknowledgements belong to the current term."""
+        """Records that this replica leads the current term, for the coming acknowledgements."""
         self._led_term = self._engine.current_term
 
     def note_term_of(self, node: Node, term: int) -> None:

@@ -1,6 +1,6 @@
 """Takes a proposal through the queue, forwarding, the leader's append and apply, to its result.
 
-Owns this replica's open attempts and decides their outcomes. Must not know what a command means.
+Owns this replica's open attempts and decides their outcomes.
 
 An attempt becomes at most one entry, (index, term). The proposer waits for this replica's own
 state, and may conclude the following:
@@ -295,14 +295,17 @@ class Commands:
                 del self._waiting[attempt.index]
 
     def forwards_unanswered(self) -> None:
-        """Ends the forwarded attempts, because the leader changed or its connection broke."""
+        """Fails the forwarded proposals with an unknown outcome, because the leader changed or its
+        connection broke.
+        """
         for attempt in list(self._forwarded.values()):
             attempt.end(Outcome.UNKNOWN, "leader-changed")
 
     # ---- apply
 
     def hand_over(self) -> None:
-        """Gives the apply sink the committed, durable entries in order, up to the backlog's limit.
+        """Submits the committed, synced entries to the apply thread in order, up to the backlog's
+        limit.
 
         An entry is handed over once (S5): any exception here ends the process.
         """
@@ -356,7 +359,7 @@ class Commands:
         return engine.now < self.hand_over_at
 
     def has_more_to_hand_over(self) -> bool:
-        """Whether `hand_over` stopped only because of the limit for one turn."""
+        """Returns whether more committed entries could be submitted for apply right now."""
         engine = self._engine
         if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:
             return False
@@ -406,7 +409,10 @@ class Commands:
         self._forget_old_terms()
 
     def note_installed(self, index: int, term: int) -> None:
-        """Continues after a snapshot of `index`. The results of the entries in it are unknown."""
+        """Resets the applied index after a snapshot at `index` was installed.
+
+        The results of the entries in it are unknown.
+        """
         self._engine.applied_index = index
         self._engine.handed_over = index
         self._terms = [_TermRun(index, term)]

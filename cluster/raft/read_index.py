@@ -1,7 +1,6 @@
 """Linearizable reads on any replica: the read index (Raft, section 8; dissertation, 6.4).
 
 Owns: reads that wait for a leader, for the leader's confirmation, or for this replica's state.
-Must not know what is read.
 
 A read may be served from a state that has applied up to an index I, when I was the commit index
 of a leader after the read arrived, and that leader was still the leader then:
@@ -152,7 +151,7 @@ class ReadIndex:
         self._new_reads.append(read)
 
     def has_reads(self) -> bool:
-        """Whether a read waits for this replica's state, or soon will."""
+        """Returns whether a read waits for this replica's state, or soon will."""
         return bool(self._new_reads or self._sent or self._unapplied)
 
     def reads_wake_at(self) -> float:
@@ -171,7 +170,11 @@ class ReadIndex:
         return engine.leader is not None and engine.leader in engine.connected
 
     def advance_reads(self) -> None:
-        """Asks the voters if this replica leads, and otherwise the leader. Runs after the tick."""
+        """Starts a round of leadership confirmation on a leader, or requests the read index on a
+        follower.
+
+        Runs after the tick.
+        """
         if self._engine.is_leader:
             self._begin_round()
         else:

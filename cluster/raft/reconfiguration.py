@@ -1,8 +1,7 @@
 """Applies changes to a group's Raft configuration, and refuses unsafe changes.
 
 Owns pysyncobj's sets of nodes, and fills them from the newest configuration in the log. pysyncobj
-itself uses applied entries and allows several changes at once (defect S3). Must not know why the
-members change.
+itself uses applied entries and allows several changes at once (defect S3).
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class Membership:
         self.configuration_version += 1
 
     def has_leaving_replicas(self) -> bool:
-        """Whether a removed replica still has to learn of its removal."""
+        """Returns whether a removed replica still has to learn of its removal."""
         return bool(self._leaving)
 
     def forget_removed(self) -> None:
@@ -120,16 +119,18 @@ class Membership:
             self._set_followers()
 
     def contacts(self) -> list[log_pb2.Replica]:
-        """The replicas that this replica must be connected to."""
+        """Returns the replicas to stay connected to: the members, and removed ones that do not know
+        it yet.
+        """
         return [*self._replicas.values(), *(leaving.replica for leaving in self._leaving.values())]
 
     def append_configuration(self, index: int, payload: bytes) -> None:
-        """Puts into force a configuration that passed `why_denied` and was just appended."""
+        """Activates a configuration that passed `why_denied` and was just appended to the log."""
         self._engine.history.append(index, log_pb2.Configuration.FromString(payload))
         self.adopt_configuration()
 
     def why_denied(self, payload: bytes) -> str:
-        """Why this leader must not append the configuration; empty when it may."""
+        """Returns why this leader must not append the configuration change, or "" if it may."""
         engine = self._engine
         try:
             proposed = log_pb2.Configuration.FromString(payload)

@@ -1,8 +1,7 @@
 """Opening a journal: reads every segment, verifies it, truncates a torn tail, refuses damage.
 
 Owns: what the records of a journal mean when they are read in order, and the rewriting of the last
-segment. Must not know how records get written while the node runs (journal.py), nor what entries
-hold.
+segment.
 
 No segment is changed before everything has passed. Then the last segment is rewritten and
 synced: after a failed fsync its pages may read well from memory without being on the disk, and

@@ -1,7 +1,6 @@
-"""The leader's side of the log: what it sends to each follower, and what the replies mean.
+"""Replicates the leader's log: sends AppendEntries to each follower, and processes the replies.
 
-Owns each follower's progress: probing, pipelining and the limit of appends in flight. Must not know
-how entries get into the log, nor what they contain.
+Owns each follower's progress: probing, pipelining and the limit of appends in flight.
 
 Every append, heartbeats included, carries prev = next index - 1. So if an append is lost, the
 follower refuses the next heartbeat at the latest. A reply states only what was durable on the
@@ -182,7 +181,9 @@ class Replication:
             self.commit_due_at = self._engine.now + _COMMIT_DELAY_S
 
     def note_awaited(self, node: Node, index: int) -> None:
-        """Notes that a request on `node` waits until `index` is applied there."""
+        """Records that a request on `node` waits for `index`, so that the commit index is sent
+        there without delay.
+        """
         if (progress := self.progress.get(node)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
@@ -297,7 +298,8 @@ class Replication:
     # ---- replies
 
     def handle_unchanged_reply(self, node: Node, message: AppendReply) -> bool:
-        """Handles the most common reply without a turn; returns False for any other.
+        """Handles a repeated heartbeat reply, as a fast path around `RaftGroup.turn`; returns False
+        for any other reply.
 
         If a reply equals the previous reply and no append is in flight, it only shows that the
         follower is alive.

@@ -1,4 +1,5 @@
-"""Detects that this replica went back in time while it ran, and keeps two histories apart.
+"""Detects that this replica was rolled back to a VM snapshot while running, and keeps diverged logs
+from mixing.
 
 A hypervisor can revert a machine together with its memory. The process then continues with an older
 log and vote, and no new start shows that (cluster/disk/DESIGN.md). A reverted leader even writes
@@ -28,7 +29,9 @@ log = logging.getLogger(__name__)
 
 
 class WrongLog(FatalError):
-    """Raised when a message from `peer` shows that this replica must never take part again."""
+    """Raised when a message from `peer` shows that this replica's log was rolled back or has
+    diverged, so it must never rejoin.
+    """
 
     def __init__(self, message: str, peer: str) -> None:
         super().__init__(message, exit_code=FatalError.EXIT_WRONG_DISK)
@@ -36,7 +39,9 @@ class WrongLog(FatalError):
 
 
 class Reverted(WrongLog):
-    """Raised when this replica has forgotten what it wrote or promised."""
+    """Raised when this replica was rolled back, and has lost entries or votes that it wrote or
+    acknowledged.
+    """
 
 
 class OtherLog(WrongLog):
@@ -48,7 +53,7 @@ class OtherLog(WrongLog):
 
 
 class Reverts:
-    """Checks what peers hold and remember against this replica's own log and term."""
+    """Detects a rollback of this replica, by comparing its log and term with what peers report."""
 
     def __init__(self, engine: Engine, promises: Promises) -> None:
         self._engine = engine
@@ -61,13 +66,18 @@ class Reverts:
     # ---- entries
 
     def note_leadership_lost(self) -> None:
-        """Notes where this replica's entries of its term end, before another leader cuts them."""
+        """Records the last entry that this replica wrote as leader, before another leader can
+        truncate its log.
+        """
         own = self._engine.log.last_entry
         self._last_written[own.term] = own.index
 
     def agrees(self, node: Node, entry: EntryId) -> bool:
-        """Checks an entry that `node` has. Returns False if this log has other content under its
-        index and term. Raises Reverted if this replica wrote the entry, and has forgotten it."""
+        """Compares an entry that `node` has with the local log.
+
+        Returns False if this log has other content under its index and term. Raises Reverted if
+        this replica wrote the entry, and has forgotten it.
+        """
         engine = self._engine
         if entry == engine.log.last_entry:
             self._other_histories.discard(node)
@@ -90,11 +100,17 @@ class Reverts:
         return not differs
 
     def other_histories(self) -> tuple[str, ...]:
-        """Returns the connected replicas whose logs have other content than this one."""
+        """Returns the connected replicas whose logs have diverged: same index and term, but
+        different content.
+        """
         return tuple(sorted(node.id for node in self._other_histories & self._engine.connected))
 
     def first_difference(self, node: Node, append: AppendEntries) -> EntryId | None:
-        """Returns the first entry named in an append that does not agree. Raises Reverted."""
+        """Returns the first entry of an AppendEntries whose checksum differs from the local entry
+        of the same index and term, or None.
+
+        Raises Reverted.
+        """
         prev = previous_entry(append)
         if not self.agrees(node, prev):
             return prev
@@ -110,7 +126,11 @@ class Reverts:
     # ---- promises
 
     def remind(self, node: Node) -> None:
-        """Sends `node` what it has promised. Like other messages, this names our last entry."""
+        """Sends `node` the term and entries that it has acknowledged, so that it can detect its own
+        rollback.
+
+        Like other messages, this names our last entry.
+        """
         engine = self._engine
         promised = self._promises.promised_by(node, leading=engine.is_leader)
         acked_term, acked_index = promised.acked
@@ -130,7 +150,7 @@ class Reverts:
         engine.send(node, reminder)
 
     def on_reminder(self, node: Node, message: Reminder) -> None:
-        """Raises Reverted if this replica has less than it promised to `node`."""
+        """Raises Reverted if this replica has lost a term or entries acknowledged to `node`."""
         engine = self._engine
         term = message["term"]
         promised = Promised(term, (term, message["acked_index"]), message["committed_index"])

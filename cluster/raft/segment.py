@@ -1,7 +1,6 @@
 """The file format of a journal segment, and how to tell a torn write from damage.
 
-Owns the format. Pure: bytes in, values out; no file is opened here. Must not know what a record
-means for a group's log (recovery.py) nor what the entries hold.
+Owns the format. Pure: bytes in, values out; no file is opened here.
 
     segment   header, then batches until the end of the file; behind those of the last segment
               there may be zeros, which the next batches go over (journal.SegmentWriter)
@@ -105,7 +104,7 @@ class SegmentHeader:
 
     @property
     def seed(self) -> int:
-        """What the crc32 of this segment's records starts from."""
+        """The initial value for the CRC-32 of this segment's records, derived from its salt."""
         return zlib.crc32(self.salt)
 
 
@@ -151,18 +150,18 @@ class HeaderError(ValueError):
 
 
 def segment_name(number: int) -> str:
-    """The file name of segment `number`."""
+    """Returns the file name of segment `number`."""
     return f"{number:010d}.segment"
 
 
 def segment_number(name: str) -> int | None:
-    """The number in a segment's file name; None for other files."""
+    """Returns the number in a segment's file name; None for other files."""
     match = _NAME.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The bytes that a segment begins with."""
+    """Returns the bytes that a segment begins with."""
     lines = b"".join(
         _GROUP_LINE.pack(group, log.first_index, log.last_index, log.last_term)
         for group, log in sorted(header.logs.items())
@@ -232,7 +231,7 @@ def encode_batch(header: SegmentHeader, number: int, offset: int, batch_bytes: i
 
 
 def decode_record(data: bytes, offset: int, seed: int) -> Record | None:
-    """The record at `offset`; None when it is cut off or its checksum is wrong."""
+    """Returns the record at `offset`; None when it is cut off or its checksum is wrong."""
     data_offset = offset + RECORD_HEADER_BYTES
     if data_offset > len(data):
         return None
@@ -289,7 +288,8 @@ def _batch_end(data: bytes, record: Record, header: SegmentHeader, number: int) 
 
 
 def is_torn(data: bytes, header: SegmentHeader, broken: Broken) -> bool:
-    """Whether a crash before the end of a sync explains `broken`, in the last segment.
+    """Returns whether the invalid record in the last segment is a torn write, from a crash before a
+    sync completed.
 
     The reasoning is in the module's docstring. False means: acknowledged data is damaged.
     """

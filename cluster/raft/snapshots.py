@@ -1,8 +1,7 @@
 """Compacts a group's log, and restarts the log after a snapshot.
 
-Owns how much of a log is dropped, and the switch to a state from another replica. Must not know how
-a snapshot travels or what it contains. `SnapshotClient` fetches it, calls `begin_install`,
-puts the state into force, and calls `finish_install`.
+Owns how much of a log is dropped, and the switch to a state from another replica. `SnapshotClient`
+fetches it, calls `begin_install`, puts the state into force, and calls `finish_install`.
 
 A snapshot is the state after a committed entry (index, term), so it is valid under every leader. It
 is installed only if it reaches beyond this replica's commit index. pysyncobj instead commits an
@@ -52,7 +51,7 @@ class Snapshots:
     # ---- compaction
 
     def extent(self, journal: Journal) -> LogExtent:
-        """The sizes of this log and of the whole journal."""
+        """Returns the sizes of this log and of the whole journal."""
         engine = self._engine
         journal_bytes, journal_segments = journal.extent()
         return LogExtent(
@@ -108,7 +107,8 @@ class Snapshots:
             )
 
     def begin_install(self, index: int, term: int) -> bool:
-        """Halts apply for a snapshot that is complete on this disk; False when it is not needed.
+        """Pauses apply in order to install a downloaded snapshot; returns False if the snapshot is
+        no longer needed.
 
         Until `finish_install`, no entry is taken or handed over. Heartbeats are answered.
         """
@@ -128,7 +128,9 @@ class Snapshots:
         return True
 
     def finish_install(self, index: int, term: int, configuration: log_pb2.Configuration) -> None:
-        """Restarts the log durably at the snapshot, whose state is now in force."""
+        """Durably resets the log to the snapshot's index, after the snapshot has become the active
+        state.
+        """
         engine = self._engine
         if not engine.installing or engine.is_leader or index <= engine.commit_index:
             raise FatalError(

@@ -1,7 +1,7 @@
 """The vote file: the term a replica has seen and whom it voted for in it (Raft paper, figure 2).
 
 Owns: that both are on the disk before anything said in that term leaves the node, and that they
-never go back. Must not know of the log. One file per group:
+never go back. One file per group:
 
     magic, version, term, length of the vote (2^32-1: no vote), vote in UTF-8, crc32 of all before
     it

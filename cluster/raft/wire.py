@@ -2,7 +2,7 @@
 
 Owns the translation and the check of everything that a peer says. Every message carries a term
 (defect S6); nothing is pickled (X2). A message that contradicts itself raises WireError and is
-dropped, before it touched any state. Must not know what a message leads to.
+dropped, before it touched any state.
 """
 
 from __future__ import annotations
