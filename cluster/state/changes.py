@@ -1,4 +1,5 @@
-"""Tells whether this node's states may have changed, without reading them.
+"""Tells readers in other processes whether the state may have changed, through a counter in shared
+memory.
 
 Most reads find everything as the previous read left it, and asking SQLite and the folders for that
 was a tenth of a small read. So the core, the only writer, counts in a page of memory that it shares
@@ -9,8 +10,7 @@ The core also notes there how far each state has got. After a lost write in its 
 shows an earlier state, whole and with right sums, and only that note reveals it.
 
 The page is a file without a name that the supervisor keeps and hands to both, so it stays the same
-page when either is started again, and no process can remove it. Owns that page; must not know what
-changed.
+page when either is started again, and no process can remove it.
 """
 
 from __future__ import annotations
@@ -50,12 +50,17 @@ class Changes:
             self._numbers[0] = (self._numbers[0] + 1) % (1 << 64)
 
     def note_applied(self, group: int, generation: int, index: int) -> None:
-        """Notes that a state has committed an entry. Call it before `count`. Thread-safe."""
+        """Publishes the index of the last entry that a group's state has committed.
+
+        Call it before `count`. Thread-safe.
+        """
         with self._lock:
             noted = self._numbers[1 + group]
             self._numbers[1 + group] = max(noted, generation << _INDEX_BITS | index)
 
     def applied_index(self, group: int, generation: int) -> int:
-        """Returns the index that a read of this state must show from now on; 0 if unknown."""
+        """Returns the last published applied index, which every later read of this state must
+        reach; 0 if unknown.
+        """
         noted_generation, index = divmod(self._numbers[1 + group], 1 << _INDEX_BITS)
         return index if noted_generation == generation else 0

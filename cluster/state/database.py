@@ -108,7 +108,10 @@ def fatal_from_os(error: OSError, doing: str) -> FatalError:
 def reader_error(
     error: sqlite3.Error, doing: str, folder: Path | None = None
 ) -> FatalError | Unavailable:
-    """The error for a reader's failed statement. Only a busy database is temporary."""
+    """Converts an SQLite error of a reader into Unavailable or FatalError.
+
+    Only a busy database is temporary.
+    """
     if _primary_code(error) in _BUSY_CODES:
         return Unavailable(f"{doing}: {error}", next_step="try again")
     return fatal_from_sqlite(error, doing, folder)
@@ -180,7 +183,9 @@ def connect_reader(path: Path, busy_timeout_s: float) -> StateConnection:
 
 
 def connect_untouched(path: Path) -> StateConnection:
-    """Opens a state file of a stopped node for reading, and leaves its side files as they are."""
+    """Opens a stopped node's state read-only, without creating or changing its `-wal` and `-shm`
+    files.
+    """
     # Immutable, so that SQLite creates no side files; with a write-ahead log they already exist.
     mode = "ro" if path.with_name(f"{path.name}-wal").exists() else "ro&immutable=1"
     if path.with_name(f"{path.name}-shm").exists():
@@ -214,14 +219,17 @@ def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
 
 
 def check_file(path: Path) -> None:
-    """Checks all of a state file that nobody writes. Raises DamagedState, sqlite3.Error."""
+    """Verifies the structure and all row checksums of a state file that has no writer.
+
+    Raises DamagedState, sqlite3.Error.
+    """
     with finding_damage(), contextlib.closing(connect_reader(path, 0)) as connection:
         connection.execute("BEGIN")
         check_everything(connection)
 
 
 def copy_checked(reader: sqlite3.Connection, target: Path) -> None:
-    """Copies a state, outside a transaction, and checks all of the copy.
+    """Copies a state with VACUUM INTO and verifies the whole copy; call it outside a transaction.
 
     Raises DamagedState, sqlite3.Error.
     """
@@ -246,7 +254,7 @@ def create_schema(path: Path, group: int) -> None:
 
 
 def initialize(connection: sqlite3.Connection, group: int) -> None:
-    """Writes the schema and the state before the first entry into an empty database."""
+    """Writes the schema and the initial rows, at applied index 0, into an empty database."""
     script = importlib.resources.files(schema).joinpath("schema.sql").read_text("utf-8")
     connection.executescript(f"BEGIN;\n{script}")
     connection.execute("INSERT INTO local (singleton, syncs) VALUES (1, 0)")

@@ -61,7 +61,9 @@ class FailingEntry(FatalError):
 
 
 def may_be_a_bug(error: BaseException) -> bool:
-    """Returns whether an entry may have caused `error`, and not this machine or its state file."""
+    """Returns whether `error` may be a bug triggered by a log entry, as opposed to an I/O error or
+    a damaged state.
+    """
     if isinstance(error, FatalError):
         return error.exit_code == FatalError.EXIT_BUG
     if isinstance(error, sqlite3.Error):
@@ -73,7 +75,9 @@ def may_be_a_bug(error: BaseException) -> bool:
 
 @contextlib.contextmanager
 def blaming(state: sqlite3.Connection, entry: Entry) -> Iterator[None]:
-    """Turns a bug in the block, which applies only `entry` to `state`, into FailingEntry."""
+    """Converts a bug's exception into FailingEntry; the `with` block must apply only `entry` to
+    `state`.
+    """
     at = load_position(state)
     is_next = (entry.group, entry.index) == (at.group, at.applied_index + 1)
     try:
@@ -127,7 +131,10 @@ def _kind_of(entry: Entry) -> str:
 
 
 def cause_of(error: BaseException) -> str:
-    """Returns an error's type and place. Its text is left out, because it may quote the entry."""
+    """Returns an exception's type, file and line.
+
+    Its text is left out, because it may quote the entry.
+    """
     if error.__traceback__ is None:  # it was reported without being raised
         return type(error).__name__
     frame = traceback.extract_tb(error.__traceback__)[-1]

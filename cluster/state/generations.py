@@ -37,7 +37,8 @@ _BUSY_TIMEOUT_S = 5.0
 
 
 class Origin(enum.Enum):
-    """Where a generation's rows came from, until the voters have confirmed them.
+    """Marks a state file as copied from a peer or accepted by the operator, until the voters have
+    confirmed its checksum.
 
     The value is the suffix of an empty file beside the state. Inside it, the mark would travel
     with snapshots.
@@ -52,7 +53,7 @@ def state_path(layout: GroupLayout, generation: int) -> Path:
 
 
 def current_generation(layout: GroupLayout) -> int | None:
-    """The generation that CURRENT names; None while the group has no state on this node.
+    """Returns the generation that CURRENT names; None while the group has no state on this node.
 
     Raises FatalError when CURRENT is damaged.
     """
@@ -77,12 +78,12 @@ def current_generation(layout: GroupLayout) -> int | None:
 
 
 def read_origin(path: Path) -> Origin | None:
-    """Returns the origin that `install` noted for a state file, unless it was forgotten."""
+    """Returns the `Origin` with which `install` marked a state file, or None."""
     return next((one for one in Origin if os.path.exists(f"{path}{one.value}")), None)
 
 
 def forget_origin(path: Path) -> None:
-    """Removes the note on a state file's origin. If a crash brings it back, it is removed again."""
+    """Deletes a state file's `Origin` marker. If a crash brings it back, it is removed again."""
     for origin in Origin:
         Path(f"{path}{origin.value}").unlink(missing_ok=True)
 
@@ -145,7 +146,9 @@ def _is_untouched(path: Path, group: int) -> bool:
 
 
 def install(layout: GroupLayout, group: int, database: Path, origin: Origin | None = None) -> int:
-    """Makes `database`, a complete closed state file on the same filesystem, the next generation.
+    """Makes `database` the group's active state file, under the next generation number.
+
+    It must be a complete, closed state file on the same filesystem.
 
     The caller has verified its digest. The file is moved; opened stores and readers keep the old
     one until they look again. Returns the new generation. Raises FatalError when the file is not a

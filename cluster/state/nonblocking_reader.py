@@ -92,8 +92,10 @@ class NonblockingReader:
         return self._opened, version
 
     def path(self, path: str) -> PathRow | None:
-        """Looks up a normalized path in the state file of the last `moment`. Returns None if it is
-        unknown, or cannot be read now."""
+        """Looks up a normalized path, in the state file that the last call of `moment` opened.
+
+        Returns None if it is unknown, or cannot be read now.
+        """
         return self.read(lambda connection: path_in(connection, path))
 
     def repository(self, repository_id: str) -> RepositoryRow | None:
@@ -151,7 +153,9 @@ class NonblockingReader:
         return found or []
 
     def read[Row](self, function: Callable[[sqlite3.Connection], Row | None]) -> Row | None:
-        """Runs a quick read on the state file of the last `moment`; None if it is unreadable."""
+        """Runs a short query on the state file that the last call of `moment` opened; None if it is
+        unreadable.
+        """
         if self._connection is None:
             return None
         try:
@@ -167,7 +171,10 @@ class NonblockingReader:
     def read_together[Row](
         self, function: Callable[[sqlite3.Connection], Row | None]
     ) -> Row | None:
-        """Like `read`, in one transaction. `function` may raise only what `read` catches."""
+        """Runs a short query like `read`, but in one transaction.
+
+        `function` may raise only what `read` catches.
+        """
 
         def in_transaction(connection: sqlite3.Connection) -> Row | None:
             connection.execute("BEGIN")

@@ -15,7 +15,9 @@ STAGED_MARK = b'"filled": '
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PathAnswer:
-    """The path that a request named, and how far the request got with this transaction."""
+    """What a push, import or fork stores with its result for retries: the requested path, and its
+    progress.
+    """
 
     path: str
     has_more: bool = False  # of a push: it has more refs than this transaction

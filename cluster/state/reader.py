@@ -102,7 +102,7 @@ class StateReader:
     # ---- storage groups
 
     def repository(self, repository_id: str) -> RepositoryRow | None:
-        """The repository's row, also of a deleted one; None for an unknown id."""
+        """Returns the repository's row, also of a deleted one; None for an unknown id."""
         with self._reading() as (_, connection):
             return repository_in(connection, repository_id)
 
@@ -128,7 +128,7 @@ class StateReader:
             return refs_in(connection, repository_id, prefix, after, limit)
 
     def ref(self, repository_id: str, name: bytes) -> RefRow | None:
-        """One ref by its full name."""
+        """Returns one ref by its full name."""
         with self._reading() as (_, connection):
             check_rows(connection, "repositories", repository_id)
             check_rows(connection, "refs", repository_id, name)
@@ -140,13 +140,16 @@ class StateReader:
         return None if row is None else RefRow._make(row)
 
     def packs(self, repository_id: str, known: KnownPacks | None = None) -> list[PackRow]:
-        """The packs whose objects the repository has, the oldest first."""
+        """Returns the packs whose objects the repository has, the oldest first."""
         with self._reading() as (generation, connection):
             row = repository_in(connection, repository_id)
             return [] if row is None else packs_now(connection, row, generation, known)
 
     def snapshot(self, repository_id: str, known: KnownPacks | None = None) -> RepositorySnapshot:
-        """Row, refs and packs of one moment. Raises NotFound: unknown or deleted repository."""
+        """Returns a consistent view of a repository's row, refs and packs.
+
+        Raises NotFound: unknown or deleted repository.
+        """
         found = self.snapshot_within(repository_id, None, known)
         if found is not None:
             return found
@@ -155,7 +158,9 @@ class StateReader:
     def snapshot_within(
         self, repository_id: str, refs_max: int | None, known: KnownPacks | None
     ) -> RepositorySnapshot | None:
-        """Like `snapshot`; None if the repository is gone, or has more than `refs_max` refs."""
+        """Returns a view like `snapshot`; None if the repository is gone, or has more than
+        `refs_max` refs.
+        """
         with self._reading() as (generation, connection):
             return snapshot_in(connection, repository_id, generation, refs_max, known)
 
@@ -206,7 +211,7 @@ class StateReader:
         """Returns (ref, object id) for the refs that moved away from one of `oids` in the last
         `age_ms` of log time and after `since_ms`.
 
-        Reads as much history as that time has. If `oids` is None, returns the newest moves of that
+        It scans the history of that period. If `oids` is None, returns the newest moves of that
         time.
         """
         wanted = f"IS NOT NULL ORDER BY counter DESC LIMIT {_MOVES_MAX}"
@@ -229,7 +234,7 @@ class StateReader:
             return list(dict.fromkeys((name, oid) for _, name, oid in moves))
 
     def creator(self, repository_id: str) -> str:
-        """The actor of a repository's first transaction; empty for an unknown id."""
+        """Returns the actor of a repository's first transaction; empty for an unknown id."""
         with self._reading() as (_, connection):
             if cut := repository_cut(connection, repository_id):
                 return cut.creator
@@ -243,7 +248,7 @@ class StateReader:
     # ---- the directory
 
     def path(self, path: str) -> PathRow | None:
-        """Which repository a normalized path names."""
+        """Looks up the repository at a normalized path; None if there is none."""
         with self._reading() as (_, connection):
             return path_in(connection, path)
 
@@ -262,12 +267,12 @@ class StateReader:
         return [PathRow._make(row) for row in rows]
 
     def paths_alike(self, path: str) -> list[str]:
-        """Other paths that differ from this one in upper and lower case alone."""
+        """Returns other paths that differ from this one in upper and lower case alone."""
         with self._reading() as (_, connection):
             return paths_alike_in(connection, path)
 
     def paths_of(self, repository_id: str) -> list[PathRow]:
-        """The paths that name a repository (at most one, today)."""
+        """Returns the paths that name a repository (at most one, today)."""
         with self._reading() as (_, connection):
             check_indexed(connection, "paths_by_repository", repository_id)
             rows = connection.execute(
@@ -278,7 +283,7 @@ class StateReader:
         return [PathRow._make(row) for row in rows]
 
     def nodes(self) -> list[NodeRow]:
-        """The registered nodes by name."""
+        """Returns the registered nodes by name."""
         with self._reading() as (_, connection):
             check_rows(connection, "nodes")
             rows = connection.execute(
@@ -306,26 +311,29 @@ class StateReader:
     def result_of(
         self, request_id: bytes, repository_id: str | None = None
     ) -> log_pb2.Result | None:
-        """The kept answer to a request; `repository_id` narrows it down ("": the directory's)."""
+        """Returns the stored result of a request, or None.
+
+        `repository_id` limits the search to one repository, or with "" to the directory.
+        """
         with self._reading() as (_, connection):
             return result_in(connection, request_id, repository_id)
 
     def log_time_ms(self) -> int:
-        """Log time of the last entry in the state, Unix ms."""
+        """Returns the log time of the last applied entry, in Unix ms."""
         with self._reading() as (_, connection):
             return log_time_ms(connection)
 
     def applied_index(self) -> int:
-        """Index of the last entry in the state."""
+        """Returns the index of the last applied entry."""
         return self.applied()[1]
 
     def applied(self) -> tuple[int, int]:
-        """(generation of the state file, index of the last entry in it)."""
+        """Returns the generation of the state file, and the index of its last applied entry."""
         with self._reading() as (generation, connection):
             return generation, applied_index_in(connection)
 
     def configuration(self) -> log_pb2.Configuration | None:
-        """The group's newest applied configuration; None while the founding one is in force."""
+        """Returns the group's newest applied configuration; None while the founding one applies."""
         with self._reading() as (_, connection):
             check_rows(connection, "position")
             row = connection.execute("SELECT configuration FROM position").fetchone()

@@ -1,8 +1,7 @@
-"""Compares who has which role on content before and after it is copied, moved or revived. Pure.
+"""Finds who would gain access when a repository or folder is copied, moved or undeleted. Pure.
 
 Every such operation asks `gains`, and then refuses, restricts or reports each gain. Roles are
 compared by subject: if no user, group or `@anyone` gains a role, no member of a group does.
-Must not know the operations or their callers.
 """
 
 from __future__ import annotations
@@ -15,15 +14,19 @@ from quorepo.cluster.state.machine.lookups.access import GrantRow
 
 
 class Place(NamedTuple):
-    """Where content lies, and the grant that decides there for each subject."""
+    """A position in the folder hierarchy, with the effective grant of each user and group there."""
 
     scopes: Sequence[str]  # the narrowest first
     deciding: dict[str, GrantRow]
 
     @classmethod
     def of(cls, scopes: Sequence[str], grants: Iterable[GrantRow]) -> Place:
-        """Returns the place within `scopes`. Grants on other scopes are ignored, and of a subject's
-        two grants on one scope the later counts."""
+        """Computes each subject's effective grant for the position that `scopes` describe,
+        narrowest first.
+
+        Grants on other scopes are ignored, and of a subject's two grants on one scope the later
+        counts.
+        """
         width = {scope: number for number, scope in enumerate(scopes)}
         covering = (grant for grant in grants if grant.scope in width)
         widest_first = sorted(covering, key=lambda grant: -width[grant.scope])
@@ -31,7 +34,10 @@ class Place(NamedTuple):
 
 
 class Gain(NamedTuple):
-    """A role that rises. Granting `old` on the target itself prevents that."""
+    """An increase of a user's or group's role that a copy or move would cause.
+
+    Granting `old` on the target itself prevents that.
+    """
 
     subject: str
     old: str
@@ -42,7 +48,9 @@ class Gain(NamedTuple):
 
     @property
     def lifts_exclusion(self) -> bool:
-        """Whether a `none` had overridden a grant that covers both places."""
+        """Whether the subject loses an explicit `none`, which had overridden a grant that covers
+        both source and target.
+        """
         return self.old == "none" and bool(self.old_scope) and not self.is_from_target
 
 

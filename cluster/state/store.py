@@ -110,24 +110,28 @@ class FileActions(Protocol):
         object_format: ObjectFormat,
         holders: Iterable[str],
     ) -> None:
-        """Moves a pack from quarantine into the repository, before `finish_batch`. `holders`:
-        the repositories that should have it where it is not in quarantine, the likeliest first;
-        looked up as they are taken, and not after the call."""
+        """Moves a pack from quarantine into the repository, before `finish_batch`.
+
+        `holders` are the repositories that should have the pack if it is not in quarantine, the
+        likeliest first. They are looked up lazily, and must not be read after the call.
+        """
 
     def store(
         self, repository_id: str, pack: log_pb2.PackAddition, object_format: ObjectFormat
     ) -> None:
-        """Writes a pack that the entry holds into the repository, before the commit; durable with
-        the next `sync`, up to which the journal keeps the entry."""
+        """Writes a pack that is inline in the log entry into the repository, before the commit.
+
+        It is durable after the next `sync`; until then the journal keeps the entry.
+        """
 
     def sync(self) -> None:
         """Makes the packs that `store` has written durable. Any thread may call it."""
 
     def retire(self, *repository_ids: str) -> None:
-        """Moves the files of deleted repositories away, after the commit is durable."""
+        """Moves the files of deleted repositories to `retired/`, after the commit is durable."""
 
     def retire_packs(self, packs: Sequence[tuple[str, bytes]]) -> None:
-        """Moves removed packs (repository id, digest) away, after the commit is durable."""
+        """Moves removed packs (repository id, digest) to `retired/`, once the commit is durable."""
 
 
 class _Committed(NamedTuple):
@@ -402,7 +406,9 @@ class StateStore:
         return [key for key in repository_ids if is_deleted(self._connection, key)]
 
     def sync(self) -> int:
-        """Makes all committed batches durable; the journal may be cut up to the index returned."""
+        """Makes all committed batches durable, and returns the index up to which the log may be
+        compacted.
+        """
         with self._lock, self._ending_on_failure("syncing"):
             self._sync()
             return self._position.applied_index
@@ -493,40 +499,46 @@ class StateStore:
 
     @property
     def trust(self) -> int | None:
-        """The `Trust` in the state's sums; None if it has none."""
+        """Whether peers have confirmed the state's checksums, as a `Trust`; None if it has no
+        checksums.
+        """
         return None if (head := self._sums.head) is None else head.trust
 
     def totals(self, count: int = _TOTALS_KEPT) -> list[tuple[int, bytes]]:
-        """Returns (applied index, total) of the last `count` batches, oldest first.
+        """Returns (applied index, checksum of the whole state) for the last `count` batches, oldest
+        first.
 
         `count` must be positive. A state without sums has no totals.
         """
         return self._totals[-count:]
 
     def set_trust(self, trust: Trust) -> None:
-        """Records the result of a comparison with the peers."""
+        """Records the result of comparing the state's checksum with those of the peers."""
         self._change_sums(lambda: self._sums.set_trust(trust))
         if self.trust == Trust.CONFIRMED:
             forget_origin(self.path)
             self.origin = None
 
     def rebuild_sums(self, trust: Trust) -> None:
-        """Replaces the sums by those of the rows as they are, which hides any damage."""
+        """Recomputes all checksums from the current rows, which hides any existing damage."""
         self._change_sums(lambda: self._sums.rebuild(trust))
 
     def drop_sums(self) -> None:
-        """Turns all checks of rows off, until the store is opened again."""
+        """Deletes the checksums, so that no row is verified until the store is opened again."""
         self._change_sums(self._sums.drop)
 
     def try_entries(self, entries: Callable[[Position], Sequence[Entry]]) -> None:
-        """Raises DamagedState if the entries for the current position would stop apply."""
+        """Applies the next entries as a dry run; raises DamagedState if they hit damaged rows."""
         with self._trial():
             apply_entries(self._connection, entries(self._position))
             self._sums.finish_batch(self.applied_index)
 
     def total_at(self, index: int, batches: Iterable[Sequence[Entry]]) -> bytes:
-        """Hashes all rows as they would be at `index`, after the entries in `batches`, whatever the
-        sums say. Raises Unavailable if the state is beyond that index."""
+        """Returns the checksum that all rows would have at `index`, after a dry run of `batches`,
+        ignoring the stored checksums.
+
+        Raises Unavailable if the state is beyond that index.
+        """
         with self._trial():
             self._sums.detach()
             self._connection.is_checking = False
@@ -616,12 +628,15 @@ class StateStore:
         return state_path(self._layout, self._generation)
 
     def deleted_among(self, repository_ids: Iterable[str]) -> list[str]:
-        """Returns which of these repositories are deleted, so that a start can `retire` them."""
+        """Returns which of these repositories are deleted, so that their files can be retired at
+        startup.
+        """
         with self._reading("looking for deleted repositories in") as connection:
             return [key for key in repository_ids if is_deleted(connection, key)]
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-        """Returns which (repository id, digest) were removed, for `retire_packs` at a start.
+        """Returns which (repository id, digest) pairs were removed, so that their files can be
+        retired at startup.
 
         Where the history was cut, that is every pack outside the set. If a later entry adds such
         a pack, apply finds it in retired/.
@@ -640,12 +655,15 @@ class StateStore:
             ]
 
     def export(self) -> bytes:
-        """The canonical dump, equal on all replicas at the same applied index. See export.py."""
+        """Returns the canonical dump, equal on all replicas at the same applied index.
+
+        See export.py.
+        """
         with self._reading("exporting") as connection:
             return b"".join(export_lines(connection))
 
     def export_digest(self) -> bytes:
-        """SHA-256 of `export`, in bounded memory."""
+        """Returns the SHA-256 of `export`, computed in bounded memory."""
         digest = hashlib.sha256()
         with self._reading("exporting") as connection:
             for line in export_lines(connection):
@@ -678,7 +696,7 @@ class StateStore:
         return position
 
     def close(self) -> None:
-        """Closes the writing connection, waiting for the batch in hand. Readers may continue."""
+        """Closes the writer's connection, after any batch in progress. Readers may continue."""
         with self._lock:
             self._is_closed = True
             self._connection.close()

@@ -15,7 +15,10 @@ _CANDIDATES_MAX = 200_000
 
 
 class TombstoneWatch:
-    """Saves a job from checking all tombstones in every round. One thread at a time may use it.
+    """Tracks which deleted repositories a periodic job must check, so that it need not scan all of
+    them in every round.
+
+    One thread at a time may use it.
 
     The job calls `begin`, checks the repositories itself, and then calls `end`. After a round
     without `end`, the next round checks all tombstones.

@@ -55,7 +55,9 @@ def changes_of(
 
 
 def cut_times(directory: Connection) -> list[int]:
-    """Returns a list with the time up to which the history was cut; 0 if it is whole."""
+    """Returns a one-element list with the time up to which the history was trimmed; 0 if it is
+    complete.
+    """
     return [group_cut(directory)[1]]
 
 
@@ -84,8 +86,9 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
 
 
 def possible_removals(directory: Connection, user: str) -> list[int]:
-    """Returns a log index if a user of this name was removed, or if the history was cut and so
-    cannot rule that out."""
+    """Returns a log index if a user of this name was removed, or if the history was trimmed and so
+    cannot rule that out.
+    """
     query = (
         "SELECT log_index FROM access_history"
         " WHERE scope = '' AND action = 'user remove' AND subject = ? LIMIT 1"

@@ -40,7 +40,7 @@ REPOSITORY_COLUMNS = (
 
 
 def path_in(connection: sqlite3.Connection, path: str) -> PathRow | None:
-    """Which repository a normalized path names, in the directory."""
+    """Looks up the repository at a normalized path in the directory; None if there is none."""
     check_rows(connection, "paths", path)
     row = connection.execute(
         "SELECT path, repository_id, group_id, created_ms FROM paths WHERE path = ?", (path,)
@@ -75,7 +75,7 @@ def _is_start(connection: sqlite3.Connection, start: str) -> bool:
 
 
 def repository_in(connection: sqlite3.Connection, repository_id: str) -> RepositoryRow | None:
-    """A repository's row, also of a deleted one."""
+    """Returns a repository's row, also of a deleted one."""
     check_rows(connection, "repositories", repository_id)
     row = connection.execute(
         f"SELECT {REPOSITORY_COLUMNS} FROM repositories WHERE repository_id = ?",  # noqa: S608
@@ -87,7 +87,10 @@ def repository_in(connection: sqlite3.Connection, repository_id: str) -> Reposit
 def result_in(
     connection: sqlite3.Connection, request_id: bytes, repository_id: str | None
 ) -> log_pb2.Result | None:
-    """The kept answer to a request; `repository_id` narrows it down ("": the directory's)."""
+    """Returns the stored result of a request, or None.
+
+    `repository_id` limits the search to one repository, or with "" to the directory.
+    """
     check_rows(connection, "requests", request_id)
     row = connection.execute(
         "SELECT result FROM requests WHERE request_id = ? AND scope = coalesce(?, scope)"
@@ -265,7 +268,7 @@ def _after_prefix(prefix: bytes) -> bytes:
 
 
 def applied_index_in(connection: sqlite3.Connection) -> int:
-    """Index of the last entry in the state."""
+    """Returns the index of the last applied entry."""
     check_rows(connection, "position")
     index: int = connection.execute("SELECT applied_index FROM position").fetchone()[0]
     return index

@@ -1,4 +1,4 @@
-"""Reads that narrow the state to one caller: which grants it had, and which requests it made."""
+"""Queries about one caller: its former grants, its signed-out sessions and its earlier requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class StoredResult(NamedTuple):
 
 
 def stored_at_ms(connection: Connection, request_id: bytes, scope: str) -> int | None:
-    """Returns when a command was applied or first seen, whichever is later, or None."""
+    """Returns when a request was applied or first seen, whichever is later; None if no result is
+    stored.
+    """
     check_rows(connection, "requests", request_id, scope)
     query = "SELECT age_ms FROM requests WHERE request_id = ? AND scope = ?"
     row = connection.execute(query, (request_id, scope)).fetchone()
@@ -39,7 +41,7 @@ def stored_at_ms(connection: Connection, request_id: bytes, scope: str) -> int |
 def ended_grants(
     connection: Connection, subjects: tuple[str, ...], repository_id: str
 ) -> list[GrantRow]:
-    """The grants that these subjects had on a repository when it was deleted."""
+    """Returns the grants that these subjects had on a repository when it was deleted."""
     for subject in subjects:
         check_rows(connection, "ended_grants", subject, repository_id)
 

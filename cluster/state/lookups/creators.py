@@ -1,4 +1,5 @@
-"""Decides whether a creator's grant counts: only while its user may write in the folder.
+"""Decides whether the grant that a repository's creator received is in effect: only while that user
+may write in its folder.
 
 The grant is an ordinary row of `grants`, which a `CREATOR` record marks. It is never deleted for
 that reason, so a change of a group, a grant or a path need not find the repositories it affects.
@@ -15,13 +16,17 @@ from quorepo.cluster.state.machine.schema.policy_kinds import CREATOR
 
 
 def creator_grants(directory: Connection, repository_id: str) -> list[GrantRow]:
-    """Returns the grant that is marked as the creator's. It may have been revoked since."""
+    """Returns the admin grant that a repository's creator received, if any.
+
+    It may have been revoked since.
+    """
     rows = access.policies_on(directory, CREATOR, (repository_id,))
     return [GrantRow(row.record.decode(errors="replace"), repository_id, "admin") for row in rows]
 
 
 def suspended_grants(directory: Connection, scopes: Sequence[str]) -> list[GrantRow]:
-    """Returns the creator's grant if it does not count for a repository with these scopes.
+    """Returns the creator's grant if it is suspended, because that user may no longer write in the
+    repository's folder.
 
     `scopes` are the repository's id and then its folders, the narrowest first. A folder has none.
     """

@@ -1,4 +1,4 @@
-"""Queries before and after a cache evicts a repository. They only read."""
+"""Queries for evicting repositories from a cache (a mirrored folder). They only read."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def evicted(storage: Connection) -> list[tuple[str, int, int]]:
 
 
 def is_evicted(storage: Connection, repository_id: str) -> bool:
-    """Confirms a result of `evicted`, which reads an index and checks nothing."""
+    """Returns whether a repository was evicted, and verifies its row's checksum, which `evicted`
+    does not.
+    """
     check_rows(storage, "repositories", repository_id)
     query = f"SELECT {IS_EVICTED} FROM repositories WHERE repository_id = ?"  # noqa: S608
     row = storage.execute(query, (repository_id,)).fetchone()
@@ -42,7 +44,7 @@ def is_evicted(storage: Connection, repository_id: str) -> bool:
 def unshared_files(
     storage: Connection, repository_id: str, deleted_ms: int
 ) -> tuple[set[bytes], set[bytes]]:
-    """Returns an evicted repository's present and former packs, and its LFS files.
+    """Returns the packs (current and removed) and LFS files that only an evicted repository uses.
 
     Leaves out those that another repository has or had, unless that was evicted no later.
     Call `check_removals` before deleting the packs.

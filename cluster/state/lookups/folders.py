@@ -1,4 +1,8 @@
-"""Reads what a folder other than `/` contains, in order to move it. Only reads."""
+"""Queries the grants, policies and deleted repositories in a folder other than `/`, in order to
+move it.
+
+Only reads.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def repository_policies(
 
 
 def first_undeletable(storage: Connection, folder: str, now_ms: int) -> str:
-    """Returns the path of a repository that was deleted in a folder and can be undeleted, or "".
+    """Returns the path of a deleted repository in the folder that can still be restored, or "".
 
     The unfinished copy of a refused restore does not count, because nobody misses it.
     """

@@ -10,7 +10,10 @@ from quorepo.cluster.state.machine.schema.row_checks import check_history, check
 
 
 def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
-    """The revision counter at a time; 0 if the history begins later. Reads the history since."""
+    """Returns the revision counter at a time; 0 if the history begins later.
+
+    Reads the history since.
+    """
     row = connection.execute(
         "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
         " ORDER BY counter DESC LIMIT 1",
@@ -28,7 +31,7 @@ def ref_values(
     since_ms: int,
     hidden: tuple[bytes, ...] = (),
 ) -> set[bytes]:
-    """The ids that refs and a detached HEAD have, or had after `since_ms`.
+    """Returns the ids that refs and a detached HEAD have, or had after `since_ms`.
 
     `after`: the caller knows the ids up to this revision counter, so these may be left out.
     `hidden`: the refs at or below these names do not count.
@@ -55,8 +58,9 @@ def ref_values(
 
 
 def pushed_packs(connection: Connection, repository_id: str) -> set[bytes]:
-    """The digests of the packs that a writer of this repository sent and no maintenance
-    replaced."""
+    """Returns the digests of the repository's packs that came from its own pushes, not from a
+    fork's source or from maintenance.
+    """
     check_rows(connection, "packs", repository_id)
     rows = connection.execute(
         "SELECT digest FROM packs AS p JOIN transactions AS t USING (repository_id)"

@@ -77,7 +77,8 @@ def history_from(
     is_wanted: Callable[[int, int], bool],
     selection: Selection | None = None,
 ) -> Iterator[list[Row]]:
-    """The rows of each log entry, from the first for which `is_wanted(time_ms, log_index)` holds.
+    """Yields the history rows of each log entry, starting at the first entry for which
+    `is_wanted(time_ms, log_index)` holds.
 
     The rows' times never fall, so bisection over the log index needs no index on the time.
     """
@@ -119,17 +120,19 @@ def repositories_ever_at(
 
 
 def select_transactions(storage: Connection, keys: Collection[str]) -> Selection:
-    """Selects the transactions of some repositories."""
+    """Returns a filter for `history_from` that selects the transactions of these repositories."""
     return lambda first: heapq.merge(*(_indexes_of(storage, key, first) for key in keys))
 
 
 def select_purges(storage: Connection, keys: Collection[str]) -> Selection:
-    """Selects the purges of some repositories."""
+    """Returns a filter for `history_from` that selects the purges of these repositories."""
     return lambda _: sorted(purged_among(storage, list(keys)).values())
 
 
 def select_access(state: Connection, paths: Range, repository_id: str) -> Selection | None:
-    """Selects the access history of a range of paths and of a repository; None if it is long."""
+    """Returns a filter for `history_from` that selects the access changes of a path range and a
+    repository; None if there are too many.
+    """
     query = " UNION ALL ".join(
         f"SELECT log_index FROM access_history WHERE {wanted}"  # noqa: S608
         for wanted in (_IN_RANGE.format("path", ""), _LEFT_RANGE, "scope = ?3")
@@ -175,7 +178,7 @@ def ref_change_page(
 def ref_changes(
     connection: Connection, repository_id: str, counter: int
 ) -> list[tuple[bytes, bytes | None, bytes | None]]:
-    """(name, old, new) of one transaction."""
+    """Returns (name, old id, new id) for each ref change of one transaction."""
     if is_purged(connection, repository_id):
         return []
 
@@ -190,7 +193,7 @@ def ref_changes(
 def former_values(
     connection: Connection, repository_id: str, names: set[bytes]
 ) -> dict[bytes, set[bytes]]:
-    """The values that these refs had, as far as the history goes back."""
+    """Returns the values that these refs had, as far as the history goes back."""
     check_rows(connection, "ref_changes", repository_id)
     found: dict[bytes, set[bytes]] = {}
     query = "SELECT name, old_oid FROM ref_changes WHERE repository_id = ? AND old_oid IS NOT NULL"

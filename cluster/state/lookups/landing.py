@@ -1,4 +1,6 @@
-"""Reads the commits that landed on a branch, and the queue of nodes (see machine/landing.py)."""
+"""Queries about landings (pushes that the server puts on top of a branch), and the nodes queued for
+them; see machine/landing.py.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,7 @@ def landed_among(
 
 
 def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> Iterator[bytes]:
-    """The commits that the branch has pointed to and left. Reads the repository's history."""
+    """Returns the branch's former tips. Reads the repository's history."""
     check_rows(connection, "ref_changes", repository_id)
     query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
     return (oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid)

@@ -1,4 +1,4 @@
-"""Reads batches for the listings of living and deleted repositories. The edge checks the rights."""
+"""Paginated queries for listing live and deleted repositories. The edge checks the rights."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ _TOMBSTONES = (
 
 
 class Selection(NamedTuple):
-    """The repositories among the `wanted` paths that match any of the other fields."""
+    """A filter for listings: the `wanted` paths that are also in `ranges`, have one of the ids, or
+    have a grant to one of the `subjects`.
+    """
 
     wanted: list[Range]
     ranges: list[Range]  # merged, and within `wanted`
@@ -63,7 +65,8 @@ def granted_ranges(
 def selected_paths(
     connection: Connection, selection: Selection, after: str, containing: str
 ) -> list[tuple[PathRow, bool]]:
-    """Returns the next paths that have `containing` in any ASCII case, each with True.
+    """Returns the next page of selected paths that contain `containing`, ignoring ASCII case, each
+    paired with True.
 
     If the last path that was read does not match, it follows with False.
     """
@@ -108,7 +111,8 @@ def _in_ranges(
 def undeletable(
     connection: Connection, selection: Selection, after: str
 ) -> tuple[list[RepositoryRow], str]:
-    """Returns the next deleted repositories that are still retained, by id, and the next `after`.
+    """Returns the next page of deleted repositories that can still be restored, by id, and the next
+    cursor.
 
     A small selection is read by path and sorted. A large one is picked from all tombstones.
     """
@@ -140,7 +144,9 @@ def undeletable(
 
 
 def living(connection: Connection, paths: list[PathRow]) -> list[tuple[PathRow, RepositoryRow]]:
-    """Returns the repositories of those paths that are neither only reserved nor deleted."""
+    """Pairs each path with its repository's row, skipping paths that are only reserved or whose
+    repository is deleted.
+    """
     rows = ((path, repository_in(connection, path.repository_id)) for path in paths)
     return [(path, row) for path, row in rows if row and not row.deleted]
 

@@ -82,19 +82,24 @@ class DesiredMembers(NamedTuple):
     registered: tuple[tuple[str, str, str], ...] = ()  # name, replica id, version of every node
 
     def keeps_learner(self, replica_id: str) -> bool:
-        """Whether the replica must stay a learner. The mark holds for its node, on any disk."""
+        """Returns whether the replica must stay a learner.
+
+        The mark holds for its node, on any disk.
+        """
         node = replica_id.partition("@")[0]
         return any(kept.partition("@")[0] == node for kept in self.kept_learners)
 
 
 def checked_level(connection: sqlite3.Connection) -> int:
-    """Returns the cluster's level, from a state that a node uses."""
+    """Returns the cluster's feature level, after verifying its row's checksum."""
     check_rows(connection, "cluster_level")
     return cluster_level(connection)
 
 
 def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
-    """The running change and the marks of all nodes."""
+    """Returns the membership change in progress, the draining nodes, the permanent learners and all
+    registrations.
+    """
     check_rows(connection, "nodes")
     check_rows(connection, "node_marks")
 
@@ -111,7 +116,7 @@ def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
 
 
 def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
-    """The change that is under way."""
+    """Returns the membership change in progress, or None."""
     check_rows(connection, "membership_changes")
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE state IN (?, ?)",  # noqa: S608
@@ -121,7 +126,7 @@ def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
 
 
 def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow | None:
-    """A change that is remembered."""
+    """Returns the membership change with this id, or None if it is not on record."""
     check_rows(connection, "membership_changes", change_id)
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE change_id = ?",  # noqa: S608
@@ -131,7 +136,7 @@ def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow 
 
 
 def changes(connection: sqlite3.Connection, limit: int) -> list[ChangeRow]:
-    """The newest changes, the newest first."""
+    """Returns the latest membership changes, newest first."""
     check_rows(connection, "membership_changes")
     rows = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes"  # noqa: S608
@@ -142,7 +147,7 @@ def changes(connection: sqlite3.Connection, limit: int) -> list[ChangeRow]:
 
 
 def configurations(connection: sqlite3.Connection, limit: int) -> list[ConfigurationRow]:
-    """The newest configurations of the group, the newest first."""
+    """Returns the newest configurations of the group, the newest first."""
     rows = connection.execute(
         "SELECT log_index, time_ms, configuration FROM configurations"
         " ORDER BY log_index DESC LIMIT ?",
@@ -158,7 +163,7 @@ def configurations(connection: sqlite3.Connection, limit: int) -> list[Configura
 
 
 def join_tokens(connection: sqlite3.Connection) -> list[JoinTokenRow]:
-    """The tokens that are remembered, the newest first."""
+    """Returns all recorded join tokens, newest first."""
     check_rows(connection, "join_tokens")
     rows = connection.execute(
         "SELECT token_digest, node, expires_ms, actor, created_ms, used_by, used_ms"

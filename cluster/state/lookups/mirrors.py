@@ -60,7 +60,7 @@ _SELECT = f"{_SELECT_ALL} AND shown != ''"
 
 
 def mirrors_of(connection: Connection, repository_id: str) -> list[MirrorRow]:
-    """The mirrors of one repository."""
+    """Returns the mirrors of one repository."""
     _check_mirrors(connection, repository_id)
     rows = connection.execute(f"{_SELECT} AND m.scope = ? ORDER BY m.name", (repository_id,))
     return [MirrorRow._make(row) for row in rows]
@@ -89,7 +89,7 @@ def _check_mirrors(connection: Connection, scope: str) -> None:
 def mirrors_below(
     connection: Connection, start: str = "", after: tuple[str, str] = ("", ""), limit: int = -1
 ) -> list[MirrorRow]:
-    """The mirrors whose path begins with `start`, in the order of path and name."""
+    """Returns the mirrors whose path begins with `start`, in the order of path and name."""
     query = """SELECT repository_id FROM paths WHERE path >= ?1 AND path < ?1 || x'ff' UNION ALL
         SELECT scope FROM policies WHERE kind = ?2 AND scope >= ?1 AND scope < ?1 || x'ff'
         LIMIT ?3"""
@@ -105,7 +105,9 @@ def mirrors_below(
 
 
 def any_sealed(connection: Connection) -> list[int]:
-    """Returns one row if the record of any mirror has `is_sealed`."""
+    """Returns one row if any mirror restricts its repositories to admins and the clients that the
+    forge admits (`is_sealed`).
+    """
     # The index has no sums, so the first mirrors are also read from the table.
     check_page(connection, "policies", "kind, scope", (MIRROR,), _FEW_MIRRORS)
     first = "SELECT kind, record FROM policies WHERE kind = ? LIMIT ?"
@@ -118,7 +120,7 @@ def any_sealed(connection: Connection) -> list[int]:
 
 
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
-    """The kinds of grants and policies on a repository, apart from the mirror of this name."""
+    """Returns the kinds of grants and policies on a repository, except the named mirror."""
     check_rows(connection, "grants_by_scope", repository_id)
     for kind in (RULE, CALLBACK, PAST, MIRROR, WEBHOOK):
         check_rows(connection, "policies", kind, repository_id)
@@ -131,7 +133,7 @@ def other_settings(connection: Connection, repository_id: str, name: str) -> lis
 
 
 def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[str, int]]:
-    """The revision counters of those repositories that this group has."""
+    """Returns the revision counters of those repositories that this group has."""
     query = (
         "SELECT repository_id, counter FROM json_each(?)"
         " CROSS JOIN repositories ON repository_id = value"

@@ -36,7 +36,9 @@ class Timeline(NamedTuple):
 
 
 def step_at(connection: Connection, repository_id: str, counter: int) -> Step | None:
-    """The last transaction up to a counter; None if it was cut."""
+    """Returns the last transaction at or before a revision counter; None if it was trimmed from the
+    history.
+    """
     row = connection.execute(
         "SELECT counter, time_ms, kind FROM transactions WHERE repository_id = ? AND counter <= ?"
         " ORDER BY counter DESC LIMIT 1",
@@ -47,7 +49,7 @@ def step_at(connection: Connection, repository_id: str, counter: int) -> Step | 
 
 
 def step_after(connection: Connection, repository_id: str, counter: int) -> Step | None:
-    """The first transaction after a counter."""
+    """Returns the first transaction after a revision counter, or None."""
     row = connection.execute(
         "SELECT counter, time_ms, kind FROM transactions WHERE repository_id = ? AND counter > ?"
         " ORDER BY counter LIMIT 1",
@@ -60,7 +62,8 @@ def step_after(connection: Connection, repository_id: str, counter: int) -> Step
 def former_branches(
     connection: Connection, repository_id: str, then: int, now: int
 ) -> list[tuple[int, bytes | None]]:
-    """(counter, HEAD's branch before it) of each change of HEAD between two counters, in order.
+    """Returns (counter, previous branch) for each change of HEAD between two revision counters, in
+    order.
 
     None: the change came before level 9, which began to record the branch.
     """
@@ -77,7 +80,9 @@ def former_branches(
 
 
 def left_values(connection: Connection, repository_id: str, then: int, now: int) -> Cursor:
-    """(counter, id) of the values that refs left between two counters, the newest first."""
+    """Returns (counter, old object id) for each ref update between two revision counters, newest
+    first.
+    """
     check_history(connection, "ref_changes", repository_id, then, now)
     return connection.execute(
         "SELECT counter, old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
@@ -87,7 +92,7 @@ def left_values(connection: Connection, repository_id: str, then: int, now: int)
 
 
 def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | None]:
-    """The number of the timeline at a log time, and the timeline that followed it."""
+    """Returns the number of the timeline at a log time, and the timeline that followed it."""
     number = FIRST_TIMELINE
     if has_format(connection, RECOVERY_FORMAT):
         check_rows(connection, "timelines")
@@ -105,8 +110,11 @@ def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | N
 
 
 def path_taken_until(connection: Connection, repository_id: str, path: str, time_ms: int) -> int:
-    """Returns when another repository last left `path`, if this repository got that path after
-    `time_ms`; 0 if none has left it since then. Reads the directory's state."""
+    """Returns until when `path` belonged to another repository, if this repository got it after
+    `time_ms`.
+
+    Returns 0 if no other has left the path since then. Reads the directory's state.
+    """
     if not has_format(connection, PATH_FORMAT):
         return 0
     own = connection.execute(

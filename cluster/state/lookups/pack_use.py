@@ -1,4 +1,4 @@
-"""How many packs the living repositories have, and how large those are. Reads only."""
+"""Queries the number and size of the packs of live repositories. Reads only."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _FORKS_SAMPLED = 200
 
 
 def pack_use_after(connection: sqlite3.Connection, after: str, limit: int) -> list[PackUse]:
-    """The next repositories that have a pack, in the order of their ids."""
+    """Returns the pack count and size for the next page of repositories that have packs, by id."""
     return _pack_use(connection, "repository_id > ?", after, limit)
 
 
 def pack_use_of(connection: sqlite3.Connection, repository_ids: Sequence[str]) -> list[PackUse]:
-    """Those of the repositories that have a pack."""
+    """Returns the pack count and size for each of these repositories that has packs."""
     among = "repository_id IN (SELECT value FROM json_each(?))"
     return _pack_use(connection, among, json.dumps(repository_ids), len(repository_ids))
 
@@ -39,7 +39,7 @@ def shared_packs(connection: sqlite3.Connection, repository_id: str) -> set[byte
 
 
 def forks_with_leftovers(connection: sqlite3.Connection, repository_id: str) -> list[str]:
-    """Returns forks that are the last holders of several inherited packs.
+    """Returns the forks that have several inherited packs which no other live repository shares.
 
     It examines the repository's forks and those of its source, or a random sample if they are many.
     """

@@ -27,7 +27,7 @@ class PathChange(NamedTuple):
 
 
 def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
-    """(present path, id) of the repository that a rename took from `path`."""
+    """Returns (current path, id) of the repository that was renamed away from `path`, or None."""
     if not has_format(connection, PATH_FORMAT):
         return None
     check_rows(connection, "old_paths", path)
@@ -96,13 +96,15 @@ def path_at(connection: Connection, repository_id: str, index: int) -> str:
 
 
 def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
-    """The release of the path that a repository had at the deletion with this revision counter."""
+    """Returns the record of freeing a repository's path after the deletion at this revision
+    counter, or None.
+    """
     wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"
     return next(iter(_changes(connection, wanted, (repository_id, counter), 1)), None)
 
 
 def renames_cut(connection: Connection) -> int:
-    """The log index of the newest rename that was cut from the history; 0 if none was."""
+    """Returns the log index of the newest rename trimmed from the history; 0 if none was."""
     if not has_format(connection, PATH_FORMAT):
         return 0
     check_rows(connection, "renames_cut")
@@ -110,8 +112,9 @@ def renames_cut(connection: Connection) -> int:
 
 
 def last_rename_before(connection: Connection, storage_index: int) -> int:
-    """The log index of the newest rename that precedes an entry of the storage group, or of the
-    newest rename that was cut; 0 without any."""
+    """Returns the log index of the newest rename before an entry of the storage group, or else of
+    the newest trimmed rename; 0 without any.
+    """
     if not has_format(connection, PATH_FORMAT):
         return 0
     row = connection.execute(

@@ -30,7 +30,9 @@ def is_purged(connection: Connection, repository_id: str) -> bool:
 
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
-    """Returns the ids of the tombstones at a path that are not fully purged, or else the newest."""
+    """Returns the ids of the repositories deleted at a path that are not fully purged, or else of
+    the last one deleted there.
+    """
     rows = connection.execute(
         "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
         " ORDER BY deleted_ms, repository_id",
@@ -48,7 +50,7 @@ def deleted_at_path(connection: Connection, path: str) -> list[str]:
 
 
 def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
-    """Whether a repository at this path was deleted at that log time or later."""
+    """Returns whether a repository at this path was deleted at that log time or later."""
     query = "SELECT 1 FROM repositories WHERE deleted_ms >= ? AND deleted_path = ?"
     return connection.execute(query, (since_ms, path)).fetchone() is not None
 
@@ -56,7 +58,8 @@ def was_deleted_since(connection: Connection, path: str, since_ms: int) -> bool:
 def sharing_repositories(
     connection: Connection, repository_id: str
 ) -> list[tuple[str, str | None]]:
-    """(id, path of a tombstone) of the repositories that keep objects or LFS files of this one.
+    """Returns the repositories that still have objects or LFS files of this one, as (id, former
+    path if deleted).
 
     A fork counts without a common pack, because a consolidation keeps the objects.
     """
@@ -79,7 +82,7 @@ def sharing_repositories(
 
 
 def last_purge_index(connection: Connection) -> int:
-    """The log index of the newest purge; 0 without one."""
+    """Returns the log index of the newest purge; 0 without one."""
     if not has_format(connection, RECOVERY_FORMAT):
         return 0
     return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
@@ -111,7 +114,8 @@ def last_erasure_index(connection: Connection) -> int:
 
 
 def last_erasing_entry(connection: Connection) -> int:
-    """Returns `last_erasure_index`, or the index of a recent purge's later entry.
+    """Returns the index of the last log entry that erased data, counting every part of a recent
+    multi-entry purge.
 
     An unfinished purge counts as the next entry. It reads all stored results, so call it rarely.
     """
@@ -133,7 +137,9 @@ def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
 
 
 def is_erased(connection: Connection, repository_id: str, digest: bytes) -> bool:
-    """Tells whether the repository has lost the pack, and its retention was ended."""
+    """Returns whether the pack was removed from the repository, and an erasure has ended its
+    retention period.
+    """
     check_rows(connection, "removed_packs", repository_id, digest)
     query = f"SELECT min({IS_ERASED}) FROM removed_packs WHERE repository_id = ? AND digest = ?"  # noqa: S608
     has_ended = connection.execute(query, (repository_id, digest)).fetchone()[0]

@@ -1,4 +1,6 @@
-"""Reads the grants that `role_changes.py` compares, also those of deleted repositories."""
+"""Queries the grants of live and deleted repositories, so that `role_changes.py` can detect who
+would gain access.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def _checked(directory: Connection, rows: list[tuple[str, str, str]]) -> list[Gr
 
 
 def last_grants(directory: Connection, repository_id: str, undeleted_by: int) -> list[GrantRow]:
-    """Returns the own grants that a repository had when it was deleted.
+    """Returns the grants that were set directly on a repository when it was deleted.
 
     `ended_grants` alone is wrong in two ways, which the history corrects as far as it reaches. It
     keeps a `none` of an earlier deletion, even if that was revoked since. And an undeletion erases
@@ -75,21 +77,25 @@ def last_grants(directory: Connection, repository_id: str, undeleted_by: int) ->
 
 
 def last_undeletion(directory: Connection, repository_id: str) -> list[int]:
-    """Returns the tombstone with which the last undeletion reserved a path, if any did."""
+    """Returns the revision counter of the deletion that the last undelete attempt tried to undo, if
+    there was one.
+    """
     check_rows(directory, "buried", repository_id)
     query = "SELECT tombstone FROM buried WHERE repository_id = ?"
     return [tombstone for (tombstone,) in directory.execute(query, (repository_id,))]
 
 
 def was_undeleted(storage: Connection, repository_id: str, tombstone: int) -> bool:
-    """Returns whether the undeletion with this tombstone succeeded."""
+    """Returns whether the deletion at revision counter `tombstone` was undone."""
     check_rows(storage, "transactions", repository_id, tombstone + 1)
     query = "SELECT kind FROM transactions WHERE repository_id = ? AND counter = ?"
     return ("undelete",) in storage.execute(query, (repository_id, tombstone + 1)).fetchall()
 
 
 def last_released(directory: Connection, path: str) -> list[str]:
-    """Returns the id that gave up a path last, by rename or deletion, if the history has one."""
+    """Returns the id of the repository that last left a path by rename or deletion, if the history
+    has one.
+    """
     rows = directory.execute(
         "SELECT scope FROM access_history WHERE action IN ('rename', 'release') AND detail = ?"
         " ORDER BY log_index DESC LIMIT 1",
@@ -99,7 +105,7 @@ def last_released(directory: Connection, path: str) -> list[str]:
 
 
 def last_undeletable(storage: Connection, path: str) -> list[str]:
-    """Returns the id that was deleted last at a path, of those that can still be undeleted."""
+    """Returns the id of the last repository deleted at a path that can still be restored."""
     rows = storage.execute(
         "SELECT repository_id FROM repositories WHERE deleted_path = ?"
         " AND purge_ms > (SELECT log_time_ms FROM position) ORDER BY deleted_ms DESC LIMIT 1",

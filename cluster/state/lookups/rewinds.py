@@ -22,7 +22,8 @@ _JUMP_MS = 86_400_000  # a gap of this length may be one of several jumps
 
 
 def last_trusted_ms(connection: Connection, now_ms: int) -> int:
-    """Returns the time of the last change before log time jumped ahead; 0 if there is none.
+    """Returns the time of the last change before a wrong clock made log time jump ahead; 0 if there
+    is none.
 
     A jump leaves a gap in the history that is at least as long as log time is still ahead.
     """
@@ -39,7 +40,8 @@ def last_trusted_ms(connection: Connection, now_ms: int) -> int:
 def expired_early(
     connection: Connection, now_ms: int, retention_ms: int, limit: int
 ) -> list[tuple[str, str]]:
-    """Returns (id, path) of the tombstones whose retention has ended only by a log time ahead.
+    """Returns (id, path) of the deleted repositories whose retention expired only because log time
+    is ahead of `now_ms`.
 
     An emptied tombstone has lost its own retention, so `retention_ms` stands in.
     """
@@ -68,7 +70,9 @@ def issued_between(connection: Connection, after_ms: int, until_ms: int) -> list
 
 
 def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
-    """Returns whether any group may have dropped the answer to a request of that time in a jump."""
+    """Returns whether a request first seen at `seen_ms` may have lost its stored result when log
+    time jumped ahead.
+    """
     last = last_rewind(connection)
     lead_ms_max = CLOCKS_AGREE_MS if seen_ms < last.forgotten_ms else FIRST_SEEN_AHEAD_MS_MAX
     is_current = last.to_ms <= seen_ms <= now_ms + lead_ms_max
@@ -76,7 +80,9 @@ def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
 
 
 def rewind_over(connection: Connection, repository_id: str, time_ms: int) -> Rewind | None:
-    """Returns the rewind that leaves open which changes of a repository came before `time_ms`."""
+    """Returns the reset of log time that makes it ambiguous which changes of a repository came
+    before `time_ms`, or None.
+    """
     for one in rewinds(connection):
         if one.has_changes and one.trusted_ms < time_ms < one.to_ms:
             before = counter_at(connection, repository_id, one.trusted_ms)

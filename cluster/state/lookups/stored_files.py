@@ -1,4 +1,4 @@
-"""The packs and the LFS files that a node must hold, as one list. Reads only."""
+"""Lists the packs and LFS files that a node must store, as one sequence. Reads only."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _PAGE_FILES = 1000
 
 
 def stored_files(connection: Connection) -> Iterator[PackLocation]:
-    """Each pack of each repository, then each LFS file once."""
+    """Yields each pack of each repository, and then each LFS file once."""
     return itertools.chain(live_packs(connection), live_lfs_files(connection))
 
 
@@ -49,7 +49,9 @@ def outside_tier(
 
 
 def must_hold(connection: Connection, location: PackLocation) -> bool:
-    """Whether the node must still hold the pack for this repository, or the LFS file for any."""
+    """Returns whether the node must still hold the pack for this repository, or the LFS file for
+    any.
+    """
     oid = lfs_oid(location.digest)
     return (
         is_live(connection, location) if oid is None else bool(live_lfs_page(connection, only=oid))
@@ -57,6 +59,9 @@ def must_hold(connection: Connection, location: PackLocation) -> bool:
 
 
 def stored_totals(connection: Connection) -> tuple[int, int]:
-    """How many locations `stored_files` gives, and their bytes. SQLite reads both tables."""
+    """Returns how many locations `stored_files` gives, and their bytes.
+
+    SQLite reads both tables.
+    """
     (packs, pack_bytes), (files, file_bytes) = live_totals(connection), live_lfs_totals(connection)
     return packs + files, pack_bytes + file_bytes

@@ -1,4 +1,8 @@
-"""Which revisions and log indexes of earlier timelines lead to this state. Only reads."""
+"""Queries about earlier timelines (the histories before a restore, recovery or takeover) from which
+this state descends.
+
+Only reads.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 
 def timeline_starts(connection: Connection) -> dict[int, int]:
-    """The first log index of this timeline and of each of its ancestors, by number."""
+    """Returns the first log index of this timeline and of each of its ancestors, by number."""
     starts = {FIRST_TIMELINE: 0}
     if has_format(connection, RECOVERY_FORMAT):
         check_rows(connection, "timelines")
@@ -19,12 +23,12 @@ def timeline_starts(connection: Connection) -> dict[int, int]:
 
 
 def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
-    """The timeline that wrote an entry, and so the incarnation of the entry's revision."""
+    """Returns the timeline that wrote an entry, and so the incarnation of the entry's revision."""
     return max(number for number, start in starts.items() if start <= log_index)
 
 
 def last_counters(connection: Connection, repository_id: str) -> dict[int, int]:
-    """The counter at which each former incarnation of a repository ended."""
+    """Returns the counter at which each former incarnation of a repository ended."""
     if not has_format(connection, RECOVERY_FORMAT):
         return {}
     check_rows(connection, "incarnations", repository_id)

@@ -17,13 +17,13 @@ _OIDS_AT_ONCE = 10_000  # variables of one statement
 
 
 def log_time_ms(connection: Connection) -> int:
-    """The log time of the last applied entry."""
+    """Returns the log time of the last applied entry."""
     check_rows(connection, "position")
     return int(connection.execute("SELECT log_time_ms FROM position").fetchone()[0])
 
 
 def first_counter(connection: Connection, repository_id: str) -> int:
-    """The counter of the oldest revision that the history leads back to."""
+    """Returns the counter of the oldest revision that can be reconstructed from the history."""
     if cut := repository_cut(connection, repository_id):
         return cut.counter
     check_history(connection, "transactions", repository_id, -1, 1)
@@ -34,7 +34,9 @@ def first_counter(connection: Connection, repository_id: str) -> int:
 
 
 def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int | None:
-    """The revision counter at a log time; None before the repository's creation, or a cut."""
+    """Returns the revision counter at a log time; None if that is before the repository's creation
+    or its retained history.
+    """
     row = connection.execute(
         "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
         " ORDER BY counter DESC LIMIT 1",
@@ -50,7 +52,7 @@ def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int 
 def former_values(
     connection: Connection, repository_id: str, then: int, now: int
 ) -> dict[bytes, bytes | None]:
-    """The values at counter `then` of the refs that changed up to counter `now`, by name."""
+    """Returns the values at counter `then` of the refs that changed up to `now`, by name."""
     check_history(connection, "ref_changes", repository_id, then, now)
     rows = connection.execute(
         # SQLite takes old_oid from the row that has the minimum.
@@ -92,7 +94,9 @@ def tips_since_prune(
 def changes_before(
     connection: Connection, repository_id: str, counter: int, position: int
 ) -> Generator[Any]:
-    """Rows of (counter, position, name, old, new, time_ms, actor, log index), the newest first."""
+    """Yields the ref changes before a position, newest first, as (counter, position, name, old,
+    new, time_ms, actor, log index).
+    """
     rows = connection.execute(
         "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"
         " FROM ref_changes AS c CROSS JOIN transactions USING (repository_id, counter)"

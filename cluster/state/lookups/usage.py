@@ -1,4 +1,6 @@
-"""Reads which files repositories use, and what changed about that. The lookups only read.
+"""Queries repositories' storage usage, and which repositories have changed since then.
+
+The lookups only read.
 
 A *file* is a pack or an LFS file, named by its SHA-256. A pack's size is its `counted_bytes`.
 """
@@ -62,7 +64,8 @@ def counted_bytes(*packs: PackRow | PackAddition) -> int:
 
 
 def merged_thin_bytes(new_bytes: int, replaced: Collection[PackRow]) -> int:
-    """Returns `thin_bytes` for a pack of `new_bytes`, without its trailer, that replaces others.
+    """Returns the size that counts toward quotas (`thin_bytes`) for a pack of `new_bytes`, without
+    its trailer, that replaces others.
 
     It may keep a copy of their appended bases, which must not start to count.
     """
@@ -70,13 +73,13 @@ def merged_thin_bytes(new_bytes: int, replaced: Collection[PackRow]) -> int:
 
 
 def living_among(storage: Connection, repository_ids: Collection[str]) -> set[str]:
-    """Those of the repositories that exist and are not deleted."""
+    """Returns which of these repositories exist and are not deleted."""
     query = f"SELECT repository_id FROM repositories WHERE {_AMONG} AND deleted_ms IS NULL"
     return {row[0] for row in storage.execute(query, (json.dumps([*repository_ids]),))}
 
 
 def packs_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
-    """The sizes of the repositories' packs."""
+    """Returns the sizes of the repositories' packs."""
     query = f"SELECT digest, {_COUNTED} FROM packs WHERE {_AMONG}"
     return dict(storage.execute(query, (json.dumps([*repository_ids]),)))
 
@@ -84,7 +87,7 @@ def packs_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes
 def lfs_files_of(
     storage: Connection, repository_ids: Collection[str], since_ms: int = 0
 ) -> dict[bytes, int]:
-    """The sizes of the repositories' LFS files that arrived at `since_ms` or later."""
+    """Returns the sizes of the repositories' LFS files that arrived at `since_ms` or later."""
     if not has_format(storage, LFS_FORMAT):
         return {}
     query = f"SELECT oid, size FROM lfs_files WHERE {_AMONG} AND arrived_ms >= ?"
@@ -92,12 +95,14 @@ def lfs_files_of(
 
 
 def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
-    """The sizes of all files of the repositories."""
+    """Returns the sizes of all files of the repositories."""
     return packs_of(storage, repository_ids) | lfs_files_of(storage, repository_ids)
 
 
 def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dict[str, _ByOrigin]:
-    """Returns the sizes of each repository's packs."""
+    """Returns the sizes of each repository's packs, split into those inherited from a fork's source
+    and its own.
+    """
     found: dict[str, _ByOrigin] = {key: ({}, {}) for key in repository_ids}
     query = f"SELECT repository_id, {IS_OWN}, digest, {_COUNTED} FROM packs WHERE {_AMONG}"
     for key, is_own, digest, size in storage.execute(query, (json.dumps([*found]),)):
@@ -106,7 +111,11 @@ def packs_by_origin(storage: Connection, repository_ids: Collection[str]) -> dic
 
 
 def lfs_by_origin(storage: Connection, repository_id: str) -> _ByOrigin:
-    """Returns the sizes of a repository's LFS files. The state must have that table."""
+    """Returns the sizes of a repository's LFS files, split into those inherited from a fork's
+    source and its own.
+
+    The state must have that table.
+    """
     found: _ByOrigin = {}, {}
     query = (
         "SELECT arrived_ms > created_ms, oid, size FROM repositories"

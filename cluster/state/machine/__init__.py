@@ -1,1 +1,1 @@
-"""The deterministic code: `apply.py`, and all of cluster/state that it imports."""
+"""The deterministic state machine: `apply.py`, and everything in cluster/state that it imports."""

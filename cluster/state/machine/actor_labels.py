@@ -1,4 +1,8 @@
-"""The readable names and token ids of the actors in a group's history. Pure, see apply.py."""
+"""Stores the display names (labels) and token ids of the users who made the changes in a group's
+history.
+
+Pure, see apply.py.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_page
 
 
 def record_label(context: Context) -> None:
-    """Stores the command's label, if it has one, beside the history row that it writes."""
+    """Stores the display name (label) of the command's actor, if it has one, for the history."""
     if context.actor_label:
         migrate(context.connection, RECOVERY_FORMAT)
         row = (ACTOR_LABEL, f"{context.log_index:020}", context.actor, context.actor_label.encode())
@@ -21,7 +25,10 @@ def record_label(context: Context) -> None:
 
 
 def label_at(connection: Connection, log_index: int, actor: str) -> str:
-    """Returns the label that an actor had in a log entry. Only an `ISSUER:SUB` can have one."""
+    """Returns the display name (label) that an actor had in a log entry.
+
+    Only an `ISSUER:SUB` can have one.
+    """
     if ":" not in actor or not has_format(connection, RECOVERY_FORMAT):
         return ""
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
@@ -47,12 +54,12 @@ def token_at(connection: Connection, log_index: int, request_id: bytes = b"") ->
 
 
 def cut_labels(context: Context, _before_ms: int, rows_max: int) -> int:
-    """Deletes labels of entries that have left the history, and returns their number."""
+    """Deletes the actor labels of entries trimmed from the history, and returns their number."""
     return _cut(context, ACTOR_LABEL, rows_max)
 
 
 def cut_tokens(context: Context, _before_ms: int, rows_max: int) -> int:
-    """Deletes token ids of entries that have left the history, and returns their number."""
+    """Deletes the token ids of entries trimmed from the history, and returns their number."""
     return _cut(context, ACTOR_TOKEN, rows_max)
 
 

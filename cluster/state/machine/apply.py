@@ -1,4 +1,5 @@
-"""The replicated state machine: what a log entry does to the state, on every replica, for ever.
+"""The replicated state machine: applies log entries to the state, with the same result on every
+replica and in every release.
 
 `apply_entries` is a pure function of the state in the connection's database and the entries: no
 clock, no randomness, no environment, no iteration over sets, no state of the process
@@ -109,7 +110,7 @@ class Position:
 
 
 def load_position(connection: sqlite3.Connection) -> Position:
-    """The position that the database holds."""
+    """Returns the position that the database holds."""
     row = connection.execute(
         "SELECT group_id, applied_index, applied_term, log_time_ms, configuration,"
         " configuration_index FROM position"

@@ -44,7 +44,9 @@ class Batch:
         self.read_window()
 
     def read_window(self) -> None:
-        """Reads the age of the oldest answer, and the last time that log time was set back."""
+        """Loads what request deduplication needs: the time of the oldest stored result, and the
+        last reset of log time.
+        """
         row = self._connection.execute("SELECT min(age_ms) FROM requests").fetchone()
         self._oldest_ms: int | None = row[0]
         self.rewind = last_rewind(self._connection)
@@ -90,7 +92,7 @@ class Batch:
     # ---- kept answers
 
     def result(self, request_id: bytes, scope: str) -> bytes | None:
-        """The answer that was given to a request, serialized."""
+        """Returns the serialized result stored for a request id, or None."""
         kept = self._results.get((request_id, scope))
         if kept is not None:
             return kept
@@ -102,7 +104,7 @@ class Batch:
     def keep(
         self, request_id: bytes, scope: str, log_index: int, age_ms: int, result: bytes
     ) -> None:
-        """Keeps an answer."""
+        """Stores a request's result, so that a retry gets the same one."""
         self.insert("requests", (request_id, scope, log_index, age_ms, result))
         if self._deferring:
             self._results[request_id, scope] = result
@@ -110,7 +112,7 @@ class Batch:
             self._oldest_ms = age_ms
 
     def forget(self, before_ms: int, count_max: int) -> None:
-        """Drops the oldest answers of an age below `before_ms`, at most `count_max`."""
+        """Deletes up to `count_max` stored results from before `before_ms`, oldest first."""
         if self._oldest_ms is None or self._oldest_ms >= before_ms:
             return
         self.settle()

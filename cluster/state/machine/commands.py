@@ -83,7 +83,10 @@ _DIRECTORY_KINDS = (
 
 
 def decode_command(data: bytes) -> log_pb2.Command:
-    """The command of a log entry. Raises FatalError when this program can't know what it means."""
+    """Returns the command of a log entry.
+
+    Raises FatalError when this program can't know what it means.
+    """
     try:
         command = log_pb2.Command.FromString(data)
     except DecodeError as error:
@@ -100,14 +103,14 @@ def decode_command(data: bytes) -> log_pb2.Command:
 
 
 def command_kind(command: log_pb2.Command) -> CommandKind:
-    """The kind of a decoded command."""
+    """Returns the kind of a decoded command."""
     kind = command.WhichOneof("kind")
     assert kind is not None  # decode_command refuses it
     return kind
 
 
 def command_scope(command: log_pb2.Command) -> str:
-    """The repository that scopes the command's request id; "" for the directory."""
+    """Returns the repository that scopes the command's request id; "" for the directory."""
     match command_kind(command):
         case "create_repository":
             return command.create_repository.repository_id
@@ -148,7 +151,9 @@ def command_scope(command: log_pb2.Command) -> str:
 
 
 def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
-    """Whether a kept result answers another request of another actor."""
+    """Returns whether a stored result belongs to a different request by a different user, with the
+    same request id.
+    """
     stored = kept.asker.request_digest[:EXACT_DIGEST_BYTES]
     return stored not in (b"", request_digest[:EXACT_DIGEST_BYTES]) and kept.asker.actor != actor
 

@@ -19,7 +19,9 @@ from quorepo.internal.v1 import log_pb2
 
 
 def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
-    """Gives the path to the repository, or tells whose it is already (`created` false)."""
+    """Assigns the path to the repository, or returns the repository that already has it (`created`
+    false).
+    """
     if not command.path or not command.repository_id or command.group == GROUP_DIRECTORY:
         return _invalid(
             f"path {command.path!a} for repository {command.repository_id!a}"
@@ -54,7 +56,7 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
 
 
 def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
-    """Frees the path while it still names the given repository."""
+    """Frees the path, provided that it still belongs to the given repository."""
     holder = _held(context, command)
     if isinstance(holder, Applied):
         return holder
@@ -66,7 +68,7 @@ def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
 
 
 def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
-    """Gives the repository another path, in one step: no reader finds it at both or at neither."""
+    """Renames a repository atomically: no reader finds it at both paths or at neither."""
     if not command.new_path or command.new_path == command.path:
         return _invalid(f"path {command.path!a} renamed to {command.new_path!a}")
     holder = _held(context, command)
@@ -89,7 +91,7 @@ def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
 
 
 def register_node(context: Context, command: log_pb2.RegisterNode) -> Applied:
-    """Writes the node's addresses; the name is the key, the newest registration stands."""
+    """Stores a node's addresses and version under its name, replacing any earlier registration."""
     if not command.name:
         return _invalid("a node has an empty name")
     context.connection.execute(

@@ -1,4 +1,4 @@
-"""What the parts of the machine share: a command's context, its effects on disk, checksums.
+"""Types and helpers for all command handlers: the context, file operations, and checksums.
 
 Pure: no clock, no randomness, no environment, no I/O beyond the connection that the context
 carries.
@@ -58,7 +58,7 @@ class Context:
 
 
 def object_format_of(value: int) -> ObjectFormat | None:
-    """The object format of a protobuf or database value; None for an unknown one."""
+    """Returns the object format of a protobuf or database value; None for an unknown one."""
     if value == log_pb2.OBJECT_FORMAT_SHA1:
         return ObjectFormat.SHA1
     if value == log_pb2.OBJECT_FORMAT_SHA256:
@@ -67,7 +67,9 @@ def object_format_of(value: int) -> ObjectFormat | None:
 
 
 def next_checksum(previous: bytes, fields: Iterable[bytes]) -> bytes:
-    """SHA-256 over the previous checksum and the fields, each behind its length in 8 bytes."""
+    """Returns the SHA-256 of the previous checksum and the fields, each prefixed by its length in 8
+    bytes.
+    """
     digest = hashlib.sha256(previous)
     for field in fields:
         digest.update(len(field).to_bytes(8, "big"))

@@ -46,7 +46,9 @@ _ROWS_MAX = 2000  # per `CutHistory`; exceeded only to delete all rows of an old
 
 
 def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
-    """Empties a deleted repository. Its tombstone stays, so that the id is never used again.
+    """Permanently deletes the refs, history and pack rows of a deleted repository.
+
+    Its tombstone stays, so that the id is never used again.
 
     This takes one entry of any length. From level 16 on, only a restore uses it; see purging.py.
     """
@@ -102,7 +104,9 @@ def not_deleted(repository_id: str) -> Applied:
 
 
 def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
-    """Lets the sweep and the tier delete the files that were removed from a repository."""
+    """Ends the retention period of the files that were removed from a repository, so that they can
+    be deleted from disk and tier.
+    """
     connection, key = context.connection, command.repository_id
     repository = repositories.load(connection, key)
     if repository is None:
@@ -125,7 +129,7 @@ def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
 
 
 def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
-    """Removes the oldest rows in log order, so that the rest of the history has no holes."""
+    """Trims the history: deletes its oldest rows in log order, so that the rest has no gaps."""
     connection, now_ms = context.connection, context.time_ms
     migrate(connection, RECOVERY_FORMAT)
     kept_ms = max(command.kept_ms, HISTORY_KEPT_MS_MIN)

@@ -38,7 +38,9 @@ def drop(context: Context, repository_id: str) -> None:
 
 
 def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> log_pb2.Result | None:
-    """Returns the refusal of a deletion for the expiry `end_ms`, or None if that expiry is due."""
+    """Returns a rejection unless the repository's expiry is still `end_ms` and has passed;
+    otherwise None.
+    """
     expiry = expiries_of(context.connection, [repository_id]).get(repository_id)
     if expiry is None or expiry.end_ms != end_ms:
         return rejection(log_pb2.REJECTION_REASON_NOT_DUE, "the end was moved or lifted")

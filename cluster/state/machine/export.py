@@ -141,8 +141,10 @@ _TIER_QUERIES = (
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
-    """The dump's lines. The caller opened a transaction, so that all tables show the same
-    moment."""
+    """Yields the dump's lines.
+
+    The caller opened a transaction, so that all tables show the same moment.
+    """
     for table, query in (
         *_QUERIES,
         *(_ACCESS_QUERIES if has_format(connection, ACCESS_FORMAT) else ()),

@@ -1,4 +1,6 @@
-"""What code needs to know about a row of `access_history`. Pure, see apply.py.
+"""Extracts former paths and earlier versions of rules from the `access_history` table.
+
+Pure, see apply.py.
 
 A row's `detail` is shown in the audit log, and only this module takes it apart.
 """

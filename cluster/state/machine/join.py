@@ -85,7 +85,10 @@ def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
 
 
 def revoke_join_token(context: Context, command: log_pb2.RevokeJoinToken) -> Applied:
-    """Forgets a token. A used token stays, because it records which replica joined with it."""
+    """Deletes an unused join token.
+
+    A used token stays, because it records which replica joined with it.
+    """
     check_rows(context.connection, "join_tokens", command.token_digest)
     row = context.connection.execute(
         "SELECT used_by FROM join_tokens WHERE token_digest = ?", (command.token_digest,)

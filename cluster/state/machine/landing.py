@@ -1,4 +1,5 @@
-"""Stores a landing push's original commit ids, and its node's position in the branch's queue.
+"""Records landings (pushes that the server puts on top of a branch): their original commit ids, and
+the queue of nodes per branch.
 
 In a *landing*, the server rebases pushed commits onto a branch. `landed_commits` remembers for 90
 days what each commit became, so that a second push of it is recognized. `landing_turns` queues the

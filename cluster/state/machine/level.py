@@ -1,4 +1,4 @@
-"""Applies the command that raises the cluster's level. Pure, see apply.py."""
+"""Applies the command that raises the cluster's feature level. Pure, see apply.py."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ from quorepo.internal.v1 import log_pb2
 
 
 def level_reached(context: Context) -> int:
-    """The cluster's level before this entry."""
+    """Returns the cluster's feature level before this entry."""
     check_rows(context.connection, "cluster_level")
     row = context.connection.execute("SELECT level FROM cluster_level").fetchone()
     return 1 if row is None else int(row[0])
 
 
 def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
-    """Raises the level: the leader found that all members know it. A level never falls."""
+    """Raises the cluster's feature level, after the leader has found that all members support it.
+
+    A level never falls.
+    """
     if command.level < 1:
         return Applied(
             rejection(log_pb2.REJECTION_REASON_INVALID, f"there is no level {command.level}")

@@ -24,7 +24,7 @@ _ROWS_AT_ONCE = 10_000
 
 
 def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
-    """Gives files to a repository. A file that it already has gets a new arrival time."""
+    """Adds LFS files to a repository. A file that it already has gets a new arrival time."""
     connection, repository_id = context.connection, command.repository_id
     repository = repositories.load(connection, repository_id)
     if repository is None:
@@ -51,8 +51,10 @@ def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
 
 
 def drop_files(context: Context, repository_id: str, oids: Iterable[bytes]) -> tuple[int, int]:
-    """Takes files from a repository; returns how many it had of them, and their bytes. The sweep
-    deletes a file that no repository has, after the retention."""
+    """Removes LFS files from a repository; returns how many of them it had, and their total size.
+
+    The sweep deletes a file that no repository has, after the retention.
+    """
     rows = lfs_files_among(context.connection, repository_id, oids).values()
     if not rows:
         return 0, 0
@@ -69,14 +71,17 @@ def drop_files(context: Context, repository_id: str, oids: Iterable[bytes]) -> t
 
 
 def drop_some(context: Context, repository_id: str, rows_max: int = _ROWS_AT_ONCE) -> int:
-    """Takes files from a repository that is permanently gone; returns how many."""
+    """Removes up to `rows_max` LFS files of a permanently deleted repository; returns how many."""
     page = lfs_files_page(context.connection, repository_id, limit=rows_max)
     return drop_files(context, repository_id, [row.oid for row in page])[0]
 
 
 def drop_part(context: Context, repository_id: str, files_max: int) -> int:
-    """Works like `drop_some`, but counts one change for each `_ROWS_AT_ONCE` files, however many
-    calls take them. So a purge leaves the same totals in one log entry as in several."""
+    """Removes up to `files_max` LFS files as one step of a purge; returns how many.
+
+    Unlike `drop_some`, it counts one change for each `_ROWS_AT_ONCE` files, however many calls
+    remove them. So a purge leaves the same totals in one log entry as in several.
+    """
     totals = lfs_totals(context.connection, repository_id)
     dropped = drop_some(context, repository_id, files_max)
     if dropped:
@@ -90,8 +95,10 @@ def drop_part(context: Context, repository_id: str, files_max: int) -> int:
 
 
 def copy_files(context: Context, source_id: str, fork_id: str) -> None:
-    """Gives a fork the files of its source. In pieces, because SQLite holds all rows in memory that
-    a table copies from itself."""
+    """Adds all LFS files of the source to a fork.
+
+    It works in batches, because SQLite holds all rows in memory that a table copies from itself.
+    """
     totals = lfs_totals(context.connection, source_id)
     if totals.files:
         check_rows(context.connection, "lfs_files", source_id)
@@ -112,7 +119,7 @@ def copy_files(context: Context, source_id: str, fork_id: str) -> None:
 
 
 def cut_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
-    """Forgets removals whose retention is over; returns how many."""
+    """Deletes the records of removed LFS files whose retention has expired; returns how many."""
     if not has_format(context.connection, LFS_FORMAT):
         return 0
     return context.connection.execute(

@@ -19,7 +19,7 @@ LOCKS_MAX = 50_000  # of one repository; the check of each push reads them all
 
 
 def lock(context: Context, command: log_pb2.LockLfsPath) -> Applied:
-    """Gives the actor the lock, or answers with the lock that is in the way."""
+    """Creates an LFS lock for the actor, or returns the existing lock on that path."""
     connection, repository_id = context.connection, command.repository_id
     repository = repositories.load(connection, repository_id)
     if repository is None:

@@ -140,7 +140,7 @@ def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applie
 
 
 def set_draining(context: Context, command: log_pb2.SetNodeDraining) -> Applied:
-    """Sets or clears the drain mark of a registered node."""
+    """Marks a registered node as draining, or clears that mark."""
     check_rows(context.connection, "nodes", command.node)
     known = context.connection.execute(
         "SELECT 1 FROM nodes WHERE name = ?", (command.node,)
@@ -168,7 +168,9 @@ def keep_configuration(context: Context, configuration: bytes) -> None:
 
 
 def keep_learner(context: Context, node: str, replica_id: str) -> None:
-    """Marks the node as a learner that gets no vote by itself; without a replica, unmarks it."""
+    """Marks the node as a learner that is never promoted automatically; an empty `replica_id`
+    clears the mark.
+    """
     context.connection.execute(
         "INSERT INTO node_marks (name, draining, keep_learner, actor, since_ms)"
         " VALUES (?, 0, ?, ?, ?)"

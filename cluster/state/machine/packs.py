@@ -120,8 +120,10 @@ def replace_packs(context: Context, command: log_pb2.ReplacePacks) -> Applied:
 
 
 def prune(context: Context, command: log_pb2.Prune) -> Applied:
-    """Swaps packs for others without the unreachable objects, and takes LFS files from the
-    repository. It deletes no file: the sweep does, after the retention.
+    """Replaces packs by others without the unreachable objects, and removes LFS files from the
+    repository.
+
+    It deletes no file: the sweep does, after the retention.
 
     The proposer has chosen what goes. It keeps whatever a ref has reached during the grace time,
     which began at `unreachable_before_ms`. Apply only checks that this choice is still valid.

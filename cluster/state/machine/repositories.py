@@ -33,7 +33,7 @@ _COLUMNS = ", ".join(field.name for field in dataclasses.fields(Repository))
 
 
 def load(connection: sqlite3.Connection, repository_id: str) -> Repository | None:
-    """The repository's row, a tombstone too; None when the group has never seen the id."""
+    """Returns the repository's row, a tombstone too; None when the group has never seen the id."""
     check_rows(connection, "repositories", repository_id)
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM repositories WHERE repository_id = ?",  # noqa: S608
@@ -59,7 +59,8 @@ def insert(connection: sqlite3.Connection, repository: Repository) -> None:
 def advance(
     context: Context, repository: Repository, kind: str, effect: Iterable[bytes]
 ) -> Repository:
-    """Moves an existing repository to its next revision; `effect` is what its checksum covers.
+    """Increments an existing repository's revision, and records the transaction; `effect` goes into
+    the revision's checksum.
 
     HEAD, the settings and the tombstone are written as `repository` has them. Returns the new row.
     """
@@ -106,7 +107,7 @@ def _moved(
 
 
 def decide_format(context: Context, repository: Repository) -> None:
-    """Stores the object format that `repository` has in place of an undecided one."""
+    """Stores the object format (SHA-1 or SHA-256) of a repository that was created without one."""
     context.connection.execute(
         "UPDATE repositories SET object_format = ? WHERE repository_id = ?",
         (repository.object_format, repository.repository_id),
@@ -137,7 +138,9 @@ def revision_of(repository: Repository) -> log_pb2.Revision:
 def new_repository(
     context: Context, repository_id: str, object_format: int, head: bytes
 ) -> Repository:
-    """A repository at counter 0; an empty `head` leaves HEAD to the first branches."""
+    """Builds the row of a new repository at revision counter 0; with an empty `head`, the first
+    branches decide HEAD.
+    """
     return Repository(
         repository_id=repository_id,
         incarnation=current_timeline(context.connection),
@@ -250,9 +253,11 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
 
 
 def bury(context: Context, command: log_pb2.BuryRepository) -> Applied:
-    """Gives the tombstone a new revision, or gives the id a tombstone. A pending command that would
-    revive or create the repository then has an older revision, and is refused. Nothing happened to
-    the repository: the revision has no transaction."""
+    """Fences a deleted or never created repository, by writing a tombstone with a new revision.
+
+    A pending command that would revive or create the repository then has an older revision, and is
+    refused. Nothing happened to the repository: the revision has no transaction.
+    """
     existing = load(context.connection, command.repository_id)
     if existing is None:
         never_was = new_repository(
@@ -268,7 +273,7 @@ def bury(context: Context, command: log_pb2.BuryRepository) -> Applied:
 
 
 def repository_result(repository: Repository, end_ms: int = 0) -> log_pb2.Result:
-    """The answer to a command on a whole repository."""
+    """Builds the result of a command on a whole repository: its id, revision and expiry."""
     return log_pb2.Result(
         repository=log_pb2.RepositoryResult(
             repository_id=repository.repository_id, revision=revision_of(repository), end_ms=end_ms

@@ -50,7 +50,10 @@ _PAST = {
 
 
 def rewind(context: Context, command: log_pb2.RewindTime, entry_ms: int) -> tuple[int, Applied]:
-    """Sets log time back if a majority's clocks (`entry_ms`) agree. Returns the new log time."""
+    """Sets log time back, if the clocks of a majority (`entry_ms`) agree with the new time.
+
+    Returns the new log time.
+    """
     connection, done = context.connection, Applied(log_pb2.Result(done=log_pb2.Done()))
     last, to_ms = last_rewind(connection), command.to_ms
     if command.number <= last.number:

@@ -1,4 +1,4 @@
-"""Reads when log time was set back, and the history that this changes. Pure, see apply.py."""
+"""Queries the rewinds of a group: the times when an admin set log time back. Pure, see apply.py."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def last_rewind(connection: Connection) -> log_pb2.Rewind:
 
 
 def history(connection: Connection) -> str:
-    """Returns a query of the group's changes after log index `:after`, whatever their table."""
+    """Returns SQL that selects the rows after log index `:after` from all history tables."""
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
     scopes = {"transactions": "repository_id"}  # of the stored answers
     if has_format(connection, ACCESS_FORMAT):

@@ -102,7 +102,9 @@ def _is_expected(command: log_pb2.SetHead, repository: Repository) -> bool:
 
 
 def update(context: Context, command: log_pb2.UpdateRepository) -> Applied:
-    """Changes the fields that are set; a repository that is as asked already stays as it is."""
+    """Updates the repository settings that the command sets; does nothing if they already have
+    these values.
+    """
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)

@@ -19,8 +19,10 @@ MEMBERS_MAX = 256
 def share_entry(
     members: Sequence[tuple[log_pb2.Command, bool]], packs: Sequence[log_pb2.PackAddition] = ()
 ) -> log_pb2.Command:
-    """Combines transactions into one command. Each member comes with a flag that says whether
-    `packs` hold its objects."""
+    """Combines several transactions of one repository into one log command, a shared entry.
+
+    Each member comes with a flag that says whether `packs` hold its objects.
+    """
     first = members[0][0]
     command = log_pb2.Command(version=first.version, request_id=first.request_id)
     command.asked_as = first.asked_as
@@ -45,13 +47,13 @@ def results_in(result: log_pb2.Result) -> list[log_pb2.Result]:
 
 
 def pushed_packs(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
-    """The packs that the transactions of a command may add to its repository."""
+    """Returns the packs that the transactions of a command may add to its repository."""
     own = [pack for one in commands_in(command) for pack in one.transaction.packs_added]
     return [*command.shared_entry.packs_added, *own]
 
 
 def sharing_problem(shared: log_pb2.SharedEntry) -> str | None:
-    """Why these members cannot share an entry in any state; None when they can."""
+    """Returns why these transactions can never be combined in one log entry, or None."""
     if not 0 < len(shared.members) <= MEMBERS_MAX:
         return f"shared entry has {len(shared.members)} members, not 1 to {MEMBERS_MAX}"
     verified_under: dict[tuple[int, int], None] = {}

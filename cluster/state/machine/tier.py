@@ -38,7 +38,10 @@ def enable(context: Context, command: log_pb2.EnableTier) -> Applied:
 
 
 def note_stored(context: Context, command: log_pb2.Stored) -> Applied:
-    """Moves files from the backlog to `stored`. A file that has left the backlog gets no row."""
+    """Records that files were uploaded to the tier, and removes them from its backlog.
+
+    A file that has left the backlog gets no row.
+    """
     execute, tier = context.connection.execute, tier_of(context.connection)
     if tier is None or tier.tier_id != command.tier_id:
         return _other_tier()

@@ -13,8 +13,11 @@ from quorepo.internal.v1 import log_pb2
 
 
 def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
-    """Records a new timeline. Raises every repository's incarnation, because the old timeline may
-    have used the next revision counters."""
+    """Records the start of a new timeline: the history after a restore, recovery or takeover.
+
+    Raises every repository's incarnation, because the old timeline may have used the next revision
+    counters.
+    """
     connection = context.connection
     if command.number <= current_timeline(connection):
         message = f"timeline {command.number} is not after the current timeline"

@@ -63,7 +63,7 @@ def deleted_before(connection: Connection, among: list[str], horizon_ms: int) ->
 def unemptied(
     connection: Connection, among: list[str], now_ms: int, horizon_ms: int
 ) -> list[tuple[str, int]]:
-    """Returns which of these repositories were deleted by `horizon_ms` and still have rows.
+    """Returns which of these repositories were deleted by `horizon_ms` and still have rows left.
 
     Each comes with whether its time for an undelete is over too, so that `empty` would empty it.
     """
@@ -86,7 +86,9 @@ def last_change_ms(connection: Connection) -> int:
 
 
 def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
-    """Deletes some rows of the named repositories, and skips those that are still retained."""
+    """Deletes a bounded number of rows of these deleted repositories, skipping those that are still
+    retained.
+    """
     execute, tables, rows = context.connection.execute, _tables(context.connection), 0
     horizon_ms = retention_horizon_ms(context.connection, context.time_ms, max(command.kept_ms, 0))
     for repository_id in command.repository_ids[:_ROWS_MAX]:

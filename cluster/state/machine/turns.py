@@ -1,4 +1,6 @@
-"""Lets a large entry pass only if its proposer has seen the one before. Pure, see apply.py.
+"""Serializes large log entries: one is applied only if its proposer had seen the previous one.
+
+Pure, see apply.py.
 
 So the large entries of several nodes cannot pile up in the log, ahead of all other requests.
 """
@@ -14,7 +16,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 
 def last_large_entry(connection: Connection) -> int:
-    """Returns the log index of the last entry that took a turn, or 0."""
+    """Returns the log index of the last large entry that `take_turn` accepted, or 0."""
     if not has_format(connection, RECOVERY_FORMAT):
         return 0
     check_rows(connection, "policies", LARGE_ENTRY)

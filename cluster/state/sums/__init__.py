@@ -1,1 +1,3 @@
-"""Sums of row hashes, by which a replica notices damage of its state; see cluster/repair/."""
+"""Checksums (sums of row hashes) over key ranges of each table, by which a replica detects a
+corrupt state; see cluster/repair/.
+"""

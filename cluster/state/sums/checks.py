@@ -1,4 +1,6 @@
-"""Checks a state's rows against their sums, and SQLite's structure. Only reads.
+"""Verifies a state's rows against their checksums, and runs SQLite's integrity check.
+
+Only reads.
 
 Every check raises DamagedState, and may raise sqlite3.Error. The caller holds a transaction.
 """
@@ -33,7 +35,7 @@ _ROWS_AT_ONCE = 100
 
 
 class Piece(NamedTuple):
-    """Consecutive ranges that have passed a check."""
+    """A run of consecutive key ranges whose checksums were verified."""
 
     start: Key
     stop: Key | None  # the start of the next range; None at the table's end
@@ -41,7 +43,8 @@ class Piece(NamedTuple):
 
 
 def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, last: Key) -> Piece:
-    """Checks the range that holds `first`, and some of those after it, up to the prefix `last`.
+    """Verifies the checksums of a bounded run of key ranges, from the one that contains `first` at
+    most to the prefix `last`.
 
     The state must have sums.
     """
@@ -72,7 +75,10 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
 def check_table(
     connection: sqlite3.Connection, table: SummedTable, first: Key = (), last: Key = ()
 ) -> Piece:
-    """Checks all ranges from `first` up to the prefix `last`. The state must have sums."""
+    """Verifies the checksums of all key ranges from `first` up to the prefix `last`.
+
+    The state must have sums.
+    """
     piece = check_piece(connection, table, first, last)
     while piece.stop and not piece.is_complete:
         piece = check_piece(connection, table, piece.stop, last)._replace(start=piece.start)
@@ -80,7 +86,9 @@ def check_table(
 
 
 def check_head(connection: sqlite3.Connection) -> None:
-    """Checks the schema and the position, which holds the applied index and the membership."""
+    """Verifies the checksums of the schema and of the `position` row, which holds the applied index
+    and the membership.
+    """
     if (head := read_head(connection)) is None:
         return
     if head.schema_crc != schema_crc(connection):
@@ -92,14 +100,20 @@ def check_head(connection: sqlite3.Connection) -> None:
 
 
 def check_applied(connection: sqlite3.Connection, index_min: int) -> None:
-    """Checks that the state has not gone back. `index_min` was committed before this read."""
+    """Raises DamagedState if the applied index is below `index_min`.
+
+    `index_min` was committed before this read.
+    """
     query = "SELECT 1 FROM position WHERE applied_index >= ?"
     if index_min and not connection.execute(query, (index_min,)).fetchall():
         raise DamagedState("it has lost entries that it had applied")
 
 
 def check_total(connection: sqlite3.Connection) -> None:
-    """Checks that the total is that of all ranges. It differs if rows and their sums are stale."""
+    """Verifies that the checksums of all key ranges add up to the stored total.
+
+    It differs if rows and their sums are stale.
+    """
     if (head := read_head(connection)) is None:
         return
     stored = connection.execute("SELECT name, sum FROM local_sums")
@@ -116,7 +130,7 @@ def check_structure(connection: sqlite3.Connection) -> None:
 
 
 def check_everything(connection: sqlite3.Connection) -> None:
-    """Checks the structure, and all rows if the state has sums."""
+    """Runs SQLite's integrity check, and verifies all rows if the state has checksums."""
     check_structure(connection)
     if read_head(connection) is None:
         return
@@ -128,7 +142,7 @@ def check_everything(connection: sqlite3.Connection) -> None:
 
 
 def total_of_rows(connection: sqlite3.Connection) -> bytes:
-    """Returns the total that the rows have now, without reading any sum."""
+    """Computes the checksum of the whole state from its rows, ignoring the stored ones."""
     total = 0
     for table in tables_in(connection):
         rows = read_rows(connection, table, table.lowest_key, None)
@@ -215,7 +229,8 @@ def _row_before_query(table: SummedTable) -> str:
 
 @functools.cache
 def ranges_query(table: SummedTable, last_length: int) -> str:
-    """Returns the query for a table's ranges, from the one that holds a key on.
+    """Returns SQL that reads the checksums of a table's key ranges, starting at the range that
+    contains a key.
 
     Its parameters are a prefix of `last_length` values, and that key. Each row has the sum, whether
     the range begins beyond the prefix, and the values of its first key.

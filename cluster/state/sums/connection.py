@@ -62,15 +62,15 @@ def report_suspect(state_dir: Path) -> None:
 
 
 class Writer(Protocol):
-    """Maintains the sums on the connection that writes; see writer.py."""
+    """The interface that updates the checksums on the writer's connection; see writer.py."""
 
     format: int  # that the sums describe; a migration changes it only at the end of its batch
 
     def save(self) -> None:
-        """Writes the sums that have changed in memory."""
+        """Writes the checksums that have changed in memory."""
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
-        """See `row_checks.copying_refs`."""
+        """Returns a context that speeds up checksum updates while refs are copied to a new fork."""
 
 
 class StateConnection(CheckingConnection):

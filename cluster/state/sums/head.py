@@ -1,4 +1,4 @@
-"""The tables that hold a state's sums, and the one row that describes them."""
+"""Defines the tables that store a state's checksums, and their header row."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _STATEMENTS = (
 
 
 class Trust(enum.IntEnum):
-    """What the comparison with the peers has shown about a state's sums."""
+    """Whether a comparison with the peers has confirmed a state's checksums."""
 
     UNCONFIRMED = 0  # they were built from rows that may have been wrong
     CONFIRMED = 1  # since then, a majority of the voters has had the same total
@@ -43,7 +43,9 @@ class Trust(enum.IntEnum):
 
 
 class Head(NamedTuple):
-    """The row of `local_sums_head`."""
+    """The header row of the checksums (`local_sums_head`): the totals for the whole state at one
+    applied index.
+    """
 
     applied_index: int
     total: bytes  # the sum of the hashes of all rows
@@ -52,7 +54,9 @@ class Head(NamedTuple):
 
 
 def read_head(connection: sqlite3.Connection) -> Head | None:
-    """Returns the description of the state's sums; None if it has none that this program knows."""
+    """Returns the header row of the state's checksums; None if it has none in a version that this
+    program knows.
+    """
     columns = {row[1] for row in connection.execute("PRAGMA table_info(local_sums_head)")}
     if not columns:
         return None
@@ -68,7 +72,7 @@ def read_head(connection: sqlite3.Connection) -> Head | None:
 
 
 def create_sums(connection: sqlite3.Connection, trust: Trust) -> None:
-    """Creates the tables for sums, still without ranges, in the caller's transaction."""
+    """Creates the checksum tables, still without key ranges, in the caller's transaction."""
     for statement in _STATEMENTS:
         connection.execute(statement)
     connection.execute(
@@ -78,7 +82,7 @@ def create_sums(connection: sqlite3.Connection, trust: Trust) -> None:
 
 
 def drop_sums(connection: sqlite3.Connection) -> None:
-    """Removes the sums. The next start rebuilds them from the rows, whatever those are."""
+    """Drops the checksum tables. The next start rebuilds them from the rows, whatever those are."""
     connection.execute("DROP TRIGGER IF EXISTS local_sums_expire")
     connection.execute("DROP TABLE IF EXISTS local_sums_head")
     connection.execute("DROP TABLE IF EXISTS local_sums")
@@ -97,5 +101,5 @@ def schema_crc(connection: sqlite3.Connection) -> int:
 
 
 def encode_total(total: int) -> bytes:
-    """Returns a sum of hashes as `Head.total` has it."""
+    """Serializes a sum of row hashes for `Head.total`."""
     return (total % HASH_MODULUS).to_bytes(8)

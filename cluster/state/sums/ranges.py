@@ -1,4 +1,6 @@
-"""Changes the ranges of one table: adds rows to their sums, and splits and joins them."""
+"""Maintains the key ranges into which a table is divided for checksums: finds, splits and merges
+them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ _CACHED_MAX = 2000  # ranges of one table, between two batches
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Range:
-    """A range in memory, whose sum may be newer than the saved one."""
+    """A cached key range of a table, whose checksum may be newer than the saved one."""
 
     start: Key
     stop: Key | None  # the start of the next range; None at the table's end
@@ -37,7 +39,7 @@ class Range:
 
 
 class TableRanges:
-    """The ranges of one table, with a cache of those that the writer has used."""
+    """The checksummed key ranges of one table, with a cache of those that the writer has used."""
 
     def __init__(self, connection: StateConnection, table: SummedTable) -> None:
         self.table = table
@@ -62,17 +64,20 @@ class TableRanges:
         return found
 
     def row_of(self, start: Key, range_hash: int, row_bytes: int) -> Key:
-        """Returns the parameters of SAVE_SUM."""
+        """Returns the SQL parameters with which `SAVE_SUM` stores a range's checksum."""
         stored = STORED_SUM.pack(range_hash % HASH_MODULUS, row_bytes)
         return (self.table.name, *start, *self._unused_key, stored)
 
     def needs_resize(self, one: Range) -> bool:
-        """Returns whether `resize` has work to do after a change of this range."""
+        """Returns whether this range must be split or merged after a change, or the cache is too
+        large.
+        """
         is_large = one.row_bytes > self.table.range_bytes_max and not one.is_failing
         return is_large or not one.has_first_row or len(self._cached) > _CACHED_MAX
 
     def resize(self, changed: list[Range]) -> None:
-        """Joins the ranges that have lost their first row, and splits the large ones.
+        """Merges each range whose first row was deleted into its predecessor, and splits the large
+        ones.
 
         The sums of all ranges must have been saved.
         """
@@ -99,7 +104,9 @@ class TableRanges:
         return sum(STORED_SUM.unpack(stored)[0] for (stored,) in dropped)
 
     def rebuild(self, one: Range) -> int:
-        """Replaces a saved range by ranges of its present rows; returns the change of the total."""
+        """Recomputes a saved range from its current rows, splitting it if needed; returns the
+        change of the total checksum.
+        """
         self._forget(one)
         return self._save_parts(self._cut(one.start, one.stop)) - one.hash
 

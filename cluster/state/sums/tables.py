@@ -1,4 +1,4 @@
-"""Describes the tables that have sums, and how their rows are hashed.
+"""Describes the tables that have checksums, and how their rows are hashed.
 
 A row is encoded as MessagePack, which keeps the types of its values. That is faster than SQLite's
 `quote`, which also ends a text at a NUL.
@@ -68,7 +68,7 @@ class Sum(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class SummedTable:
-    """A replicated table, or an index that is summed like one.
+    """Describes a table or index whose rows are covered by checksums.
 
     A migration may add columns to a table, so each format has its own description.
     """
@@ -80,7 +80,7 @@ class SummedTable:
 
     @functools.cached_property
     def source(self) -> str:
-        """The FROM clause that reads its own pages."""
+        """The SQL FROM clause that reads this table or index itself, and no other index."""
         return self.name if self.name == self.owner else f"{self.owner} INDEXED BY {self.name}"
 
     @functools.cached_property
@@ -95,7 +95,7 @@ class SummedTable:
 
     @functools.cached_property
     def text_columns(self) -> list[int]:
-        """The positions of the texts among the hashed values."""
+        """The positions of the TEXT columns among the hashed values."""
         return [number for number, kind in enumerate(self.types.values()) if kind == "TEXT"]
 
     @functools.cached_property
@@ -152,7 +152,7 @@ def table_in(connection: sqlite3.Connection, name: str) -> SummedTable:
 
 
 def tables_in(connection: sqlite3.Connection) -> list[SummedTable]:
-    """Returns the summed tables that a state's format has."""
+    """Returns the checksummed tables of a state's schema version."""
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema")}
     return [one for name, one in summed_tables(format_of(connection)).items() if name in names]
 

@@ -1,4 +1,6 @@
-"""Maintains a state's sums on the writer's connection, in the transactions that change the rows."""
+"""Updates a state's checksums on the writer's connection, in the same transactions that change the
+rows.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,10 @@ _FEW_REFS = 50
 
 
 class SumsWriter:
-    """Keeps the sums of a state current. Its methods run in the caller's write transaction."""
+    """Keeps a state's checksums up to date, through triggers.
+
+    Its methods run in the caller's write transaction.
+    """
 
     def __init__(self, connection: StateConnection) -> None:
         self._connection = connection
@@ -55,7 +60,7 @@ class SumsWriter:
         connection.execute("PRAGMA recursive_triggers=ON")
 
     def reload(self) -> None:
-        """Forgets all that is in memory, at the start and after a rollback."""
+        """Discards all cached checksums, at startup and after a rollback."""
         connection = self._connection
         self._use_format(format_of(connection))
         self._unsaved.clear()
@@ -71,7 +76,7 @@ class SumsWriter:
         self._tables = {name: TableRanges(self._connection, one) for name, one in tables.items()}
 
     def attach(self) -> None:
-        """Creates the triggers that maintain the existing sums."""
+        """Creates the triggers that update the existing checksums."""
         self._connection.execute(
             "CREATE TEMP TRIGGER IF NOT EXISTS advance_sums BEFORE UPDATE ON position"
             " BEGIN UPDATE local_sums_head SET applied_index = NEW.applied_index; END"
@@ -81,30 +86,33 @@ class SumsWriter:
                 self._connection.execute(statement)
 
     def detach(self) -> None:
-        """Removes the triggers that maintain the sums."""
+        """Drops the triggers that update the checksums."""
         query = "SELECT name FROM temp.sqlite_master WHERE type = 'trigger'"
         for (name,) in self._connection.execute(query).fetchall():
             self._connection.execute(f"DROP TRIGGER temp.{name}")
 
     def rebuild(self, trust: Trust) -> None:
-        """Replaces all sums by those of the rows as they are."""
+        """Recomputes all checksums from the current rows."""
         self.drop()
         create_sums(self._connection, trust)
         self._sum_new_tables()
 
     def drop(self) -> None:
-        """Removes the sums and their triggers."""
+        """Drops the checksums and their triggers."""
         self.detach()
         drop_sums(self._connection)
         self.reload()
 
     def set_trust(self, trust: Trust) -> None:
-        """Records the result of a comparison with the peers."""
+        """Records the result of comparing the state's checksum with those of the peers."""
         self._connection.execute("UPDATE local_sums_head SET trust = ?", (trust,))
         self.head = read_head(self._connection)
 
     def finish_batch(self, applied_index: int) -> None:
-        """Saves the changed sums and their total. Raises DamagedState."""
+        """Saves the changed checksums and their total, at the end of a batch of entries.
+
+        Raises DamagedState.
+        """
         if self.head is None:
             return
 
@@ -122,7 +130,9 @@ class SumsWriter:
 
     @contextlib.contextmanager
     def copying_refs(self, source_id: str, fork_id: str) -> Iterator[None]:
-        """Sums the refs that the block gives to a fork in one scan, if that beats the triggers."""
+        """Checksums the refs that the `with` block copies to a fork in one scan, if that is faster
+        than the triggers.
+        """
         connection, ranges, prefix = self._connection, self._tables["refs"], (fork_id,)
         query = "SELECT 1 FROM refs WHERE repository_id = ? LIMIT 1 OFFSET ?"
         is_large = connection.execute(query, (source_id, _FEW_REFS)).fetchone()
@@ -141,7 +151,9 @@ class SumsWriter:
         self._total += ranges.rebuild(ranges.find(ranges.table.first_key(prefix)))
 
     def save(self) -> None:
-        """Writes the changed sums, and resizes their ranges, so that a check stays small."""
+        """Writes the changed checksums, and splits or merges their key ranges so that each stays
+        cheap to verify.
+        """
         if not self._unsaved:
             return
 

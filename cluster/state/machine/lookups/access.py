@@ -73,7 +73,7 @@ class PolicyRow(NamedTuple):
 
 
 def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[CredentialRow]:
-    """The credentials of enabled users whose digest begins with `start`."""
+    """Returns the credentials of enabled users whose digest begins with `start`."""
     end = start.ljust(32, b"\xff")
     check_span(connection, "credentials", (start,), (end,))
     rows = connection.execute(
@@ -90,8 +90,10 @@ def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[
 def commit_keys(
     connection: Connection, key_ids: Collection[str], now_ms: int
 ) -> list[tuple[str, bytes]]:
-    """(id, OpenPGP certificate) for the unexpired keys of enabled users among these ids. An SSH
-    key has its digest as its id, and an empty certificate."""
+    """Returns (id, OpenPGP certificate) for the unexpired keys of enabled users among these ids.
+
+    An SSH key has its digest as its id, and an empty certificate.
+    """
     query = (
         "SELECT k.record, c.record FROM policies k CROSS JOIN policies c"
         " ON c.kind = ? AND c.scope = '/' AND c.name = hex(k.record)"
@@ -120,7 +122,7 @@ def _check_certificates(connection: Connection, key_id: str) -> None:
 
 
 def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tuple[bytes, int]]:
-    """A user's OpenPGP certificate with this fingerprint, and the credential's `expires_ms`."""
+    """Returns a user's OpenPGP certificate with this fingerprint, and its `expires_ms`."""
     check_rows(connection, "credentials", digest)
     check_rows(connection, "policies", OPENPGP_CERTIFICATE, "/", digest.hex().upper())
 
@@ -132,15 +134,18 @@ def certificate_of(connection: Connection, name: str, digest: bytes) -> list[tup
 
 
 def owner_of(connection: Connection, digest: bytes) -> list[str]:
-    """The user that has this credential, usable or not."""
+    """Returns the user that has this credential, usable or not."""
     check_rows(connection, "credentials", digest)
     query = "SELECT user FROM credentials WHERE digest = ?"
     return [name for (name,) in connection.execute(query, (digest,))]
 
 
 def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int) -> list[int]:
-    """The times after `since_ms` of the changes that may have made a repository with these scopes
-    public. Reads as much history as that time has."""
+    """Returns the times after `since_ms` of the changes that may have made a repository with these
+    scopes public.
+
+    It scans the whole access history since that time.
+    """
     query = "SELECT log_index FROM access_history WHERE time_ms <= ? ORDER BY 1 DESC LIMIT 1"
     (before,) = connection.execute(query, (since_ms,)).fetchone() or (0,)
     check_span(connection, "access_history", (before,), ())
@@ -155,21 +160,21 @@ def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int)
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
-    """A user's tokens and keys, the oldest first."""
+    """Returns a user's tokens and keys, the oldest first."""
     check_indexed(connection, "credentials_by_user", name)
     query = "SELECT * FROM credentials WHERE user = ? ORDER BY created_ms, digest"
     return [CredentialRow._make(row) for row in connection.execute(query, (name,))]
 
 
 def user(connection: Connection, name: str) -> list[UserRow]:
-    """The user of this name."""
+    """Returns the user of this name."""
     check_rows(connection, "users", name)
     rows = connection.execute("SELECT * FROM users WHERE name = ?", (name,))
     return [UserRow._make(row) for row in rows]
 
 
 def users(connection: Connection, group: str, after: str, limit: int) -> list[UserRow]:
-    """A page of a group's members by name; of all users if `group` is empty."""
+    """Returns a page of a group's members by name; of all users if `group` is empty."""
     query = "SELECT * FROM users WHERE name > :after ORDER BY name LIMIT :limit"
     if group:
         query = (
@@ -181,7 +186,7 @@ def users(connection: Connection, group: str, after: str, limit: int) -> list[Us
 
 
 def groups(connection: Connection, after: str, limit: int) -> list[tuple[str, int]]:
-    """A page of groups by name, each with its number of members."""
+    """Returns a page of groups by name, each with its number of members."""
     return connection.execute(
         "SELECT group_name, count(*) FROM group_members WHERE group_name > ?"
         " GROUP BY group_name ORDER BY group_name LIMIT ?",
@@ -190,7 +195,7 @@ def groups(connection: Connection, after: str, limit: int) -> list[tuple[str, in
 
 
 def groups_of(connection: Connection, name: str) -> list[str]:
-    """The groups that a user is in."""
+    """Returns the groups that a user is in."""
     check_rows(connection, "group_members", name)
     query = "SELECT group_name FROM group_members WHERE user = ? ORDER BY group_name"
     return [group for (group,) in connection.execute(query, (name,))]
@@ -199,7 +204,7 @@ def groups_of(connection: Connection, name: str) -> list[str]:
 def grants_on(
     connection: Connection, subjects: tuple[str, ...], scopes: tuple[str, ...]
 ) -> list[GrantRow]:
-    """The grants of these subjects on exactly these scopes."""
+    """Returns the grants of these subjects on exactly these scopes."""
     for subject in subjects:
         check_each(connection, "grants", scopes, subject)
 
@@ -244,7 +249,7 @@ def grant_after(connection: Connection, column: str, value: str, count: int) -> 
 def grants_below(
     connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
 ) -> list[tuple[GrantRow, str]]:
-    """A page of the grants on `path` and below it, by (subject, scope), each with its path."""
+    """Returns a page of (grant, path) for the grants on and below `path`, by (subject, scope)."""
     start = path.removeprefix("/") if path.endswith("/") else None
     grants, only = _source("grants", scopes_below(connection, path))
     rows = connection.execute(
@@ -312,21 +317,21 @@ def folder_policies_around(
 
 
 def paths_of(connection: Connection, repository_id: str) -> list[str]:
-    """The path that a repository has now."""
+    """Returns the path that a repository has now."""
     check_indexed(connection, "paths_by_repository", repository_id)
     query = "SELECT path FROM paths WHERE repository_id = ?"
     return [path for (path,) in connection.execute(query, (repository_id,))]
 
 
 def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
-    """The policies of a kind, except those on single repositories."""
+    """Returns the policies of a kind, except those on single repositories."""
     query = "SELECT scope FROM policies WHERE kind = ? AND substr(scope, -1) = '/'"
     scopes = {scope for (scope,) in connection.execute(query, (kind,))}
     return policies_on(connection, kind, tuple(sorted(scopes)))
 
 
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
-    """The rules or callbacks on exactly these scopes."""
+    """Returns the rules or callbacks on exactly these scopes."""
     check_each(connection, "policies", scopes, kind)
     rows = connection.execute(
         "SELECT scope, name, record FROM json_each(?) CROSS JOIN policies"
@@ -337,7 +342,9 @@ def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> l
 
 
 def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[PolicyRow]:
-    """Returns the bindings whose record contains one of the texts, to save parsing the others."""
+    """Returns the bindings (roles for tokens of an external issuer) whose record contains one of
+    the texts, to avoid parsing the others.
+    """
     rows = connection.execute(
         "SELECT DISTINCT scope, name, record FROM json_each(?) CROSS JOIN policies"
         f" ON kind = '{BINDING}' AND instr(record, CAST(value AS BLOB))",
@@ -391,7 +398,7 @@ def issuer(connection: Connection, name: str) -> list[bytes]:
 
 
 def issuers(connection: Connection) -> list[bytes]:
-    """The records of all issuers, by name."""
+    """Returns the records of all issuers, by name."""
     check_rows(connection, "issuers")
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
 
@@ -404,7 +411,7 @@ def policies_around(
     after: tuple[str, str],
     limit: int,
 ) -> list[tuple[str, str, bytes]]:
-    """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
+    """Returns a page of the policies on `scopes` and below `path`, as (path, name, record)."""
     start = path.removeprefix("/") if path.endswith("/") else None
     below = scopes_below(connection, path, kind)
     policies, only = _source("policies", None if below is None else [*scopes, *below])
@@ -419,21 +426,25 @@ def policies_around(
 
 
 def revocations(connection: Connection, name: str, sub: str) -> list[int]:
-    """The times at which an issuer's tokens for `sub` were revoked."""
+    """Returns the times at which an issuer's tokens for the subject `sub` were revoked."""
     check_each(connection, "revocations", ("", sub), name)
     query = "SELECT revoked_ms FROM revocations WHERE issuer = ? AND sub IN ('', ?)"
     return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
 
 
 def revocations_ahead(connection: Connection, name: str, sub: str) -> list[int]:
-    """The times that such revocations had before log time was set back. They still cover the
-    tokens that were valid at those times, which an issuer with the same wrong clock has signed."""
+    """Returns the original times of the revocations for `sub` that were made before log time was
+    set back.
+
+    They still cover the tokens that were valid at those times, which an issuer with the same wrong
+    clock has signed.
+    """
     check_span(connection, "revocations", (f"{name} ",), (f"{name}!",))
     query = "SELECT revoked_ms FROM revocations WHERE issuer > ? AND issuer < ? AND sub IN ('', ?)"
     return [row[0] for row in connection.execute(query, (f"{name} ", f"{name}!", sub))]
 
 
 def signing_key(connection: Connection) -> list[bytes]:
-    """The cluster's key for tokens and bundle URLs."""
+    """Returns the cluster's key for tokens and bundle URLs."""
     check_rows(connection, "signing_key")
     return [key for (key,) in connection.execute("SELECT key FROM signing_key")]

@@ -1,4 +1,4 @@
-"""Checks the condition under which a step of a folder's move applies. Pure, see apply.py.
+"""Checks the precondition of each step of moving a folder. Pure, see apply.py.
 
 A retry of a move may run beside its first attempt, and users keep creating repositories. So each
 step names the stage that its proposer saw, and the old folder loses a setting only while it is
@@ -36,7 +36,7 @@ def folder_range(folder: str) -> tuple[str, str]:
 
 
 def unmet(connection: Connection, condition: MoveCondition) -> str | None:
-    """Returns why a step must not apply, or None."""
+    """Returns why the precondition of a folder move's step does not hold, or None if it does."""
     move = condition.move
     stored = [one for one in unfinished_moves(connection) if overlap(one, move)]
     if stored != ([] if move.stage == FolderMove.STAGE_UNSPECIFIED else [move]):

@@ -48,7 +48,7 @@ def _locations(
 
 
 def live_packs(connection: sqlite3.Connection) -> Iterator[PackLocation]:
-    """The packs of all repositories that are not deleted or can be undeleted, by repository."""
+    """Returns the packs of the repositories that are live or can be undeleted, by repository."""
     return _locations(connection, "ORDER BY p.repository_id, p.added_counter, p.digest")
 
 
@@ -68,7 +68,9 @@ def live_packs_page(
 
 
 def is_live(connection: sqlite3.Connection, location: PackLocation) -> bool:
-    """Whether `live_packs` gives this pack of this repository."""
+    """Returns whether the pack belongs to this repository, and the repository is live or can be
+    undeleted.
+    """
     key = (location.repository_id, location.digest)
     check_rows(connection, "packs", *key)
     check_rows(connection, "repositories", location.repository_id)
@@ -77,22 +79,23 @@ def is_live(connection: sqlite3.Connection, location: PackLocation) -> bool:
 
 
 def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) -> bool:
-    """Whether the pack is in the set of the repository, which may be deleted."""
+    """Returns whether the pack is in the set of the repository, which may be deleted."""
     check_rows(connection, "packs", repository_id, digest)
     query = "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?"
     return connection.execute(query, (repository_id, digest)).fetchone() is not None
 
 
 def is_deleted(connection: sqlite3.Connection, repository_id: str) -> bool:
-    """Whether the repository is deleted, so that its folder belongs in retired/."""
+    """Returns whether the repository is deleted, so that its folder belongs in retired/."""
     check_rows(connection, "repositories", repository_id)
     query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
     return connection.execute(query, (repository_id,)).fetchone() is not None
 
 
 def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
-    """Whether the pack belongs to a repository that is live, can be undeleted, or was deleted after
-    log time `horizon_ms`."""
+    """Returns whether the pack belongs to a repository that is live, can be undeleted, or was
+    deleted after log time `horizon_ms`.
+    """
     row = connection.execute(
         "SELECT 1 FROM packs AS p CROSS JOIN repositories AS r USING (repository_id)"  # noqa: S608
         f" WHERE p.digest = ? AND (r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}) LIMIT 1",
@@ -124,8 +127,10 @@ def live_additions(
 
 
 def live_totals(connection: sqlite3.Connection) -> tuple[int, int]:
-    """How many packs `live_packs` gives, and the bytes of their files. SQLite reads the whole table
-    for this, without holding the interpreter."""
+    """Returns how many packs `live_packs` gives, and the bytes of their files.
+
+    SQLite reads the whole table for this, without holding the interpreter.
+    """
     count, size = connection.execute(
         f"SELECT count(*), coalesce(sum(p.pack_bytes + p.index_bytes), 0) {_LIVE_PACKS}"
     ).fetchone()
@@ -135,8 +140,11 @@ def live_totals(connection: sqlite3.Connection) -> tuple[int, int]:
 def pack_holders(
     connection: sqlite3.Connection, digest: bytes, *, deleted_too: bool = True
 ) -> Iterator[str]:
-    """Repositories that have the pack in their set, the living first, then the deleted ones, the
-    last deleted first. Reads no more than is taken, and no row of a repository without the pack."""
+    """Yields the repositories that have the pack: live ones first, then deleted ones, the most
+    recently deleted first.
+
+    Reads no more than is taken, and no row of a repository without the pack.
+    """
     conditions = ["r.deleted_ms IS NULL"]
     if deleted_too:
         conditions.append("r.deleted_ms IS NOT NULL ORDER BY r.deleted_ms DESC")
@@ -154,8 +162,10 @@ def pack_holders(
 def disposable_repositories(
     connection: sqlite3.Connection, among: Sequence[str], horizon_ms: int, first_index: int
 ) -> set[str]:
-    """The repositories `among` these that an entry before `first_index` permanently deleted, at or
-    before log time `horizon_ms`. A deletion that was cut from the history counts as such an entry.
+    """Returns which of these repositories are permanently deleted, by an entry before `first_index`
+    and at or before log time `horizon_ms`.
+
+    A deletion that was trimmed from the history counts as such an entry.
     """
     check_rows(connection, "position")
     check_each(connection, "repositories", among)
@@ -173,7 +183,9 @@ def disposable_repositories(
 
 
 def last_removal_index(connection: sqlite3.Connection, horizon_ms: int) -> int:
-    """The last entry that took a pack from a repository up to log time `horizon_ms`, or 0."""
+    """Returns the index of the last entry that removed a pack at or before log time `horizon_ms`,
+    or 0.
+    """
     query = "SELECT max(removed_index) FROM removed_packs WHERE removed_ms <= ?"
     return connection.execute(query, (horizon_ms,)).fetchone()[0] or 0
 
@@ -194,10 +206,12 @@ def kept_removed_packs(
 def merged_packs(
     connection: sqlite3.Connection, among: Iterable[bytes]
 ) -> dict[bytes, list[tuple[str, int, int]]]:
-    """Returns the packs `among` these that only merges took and that no repository has. Each comes
-    with the repository, revision counter and log index of its merges.
+    """Returns which of these packs no repository has, and were removed only by consolidation, never
+    by a prune.
 
-    A removal that was cut from the history may have been a prune.
+    Each comes with the repository, revision counter and log index of its merges.
+
+    A removal that was trimmed from the history may have been a prune.
     """
     rows = connection.execute(
         "SELECT digest, json_group_array(json_array(p.repository_id, counter, removed_index))"
@@ -219,7 +233,9 @@ def merged_packs(
 
 
 def check_removals(connection: sqlite3.Connection, digests: Sequence[bytes]) -> None:
-    """Checks the rows of `removed_packs` that may keep these files. Raises DamagedState.
+    """Verifies the checksums of the `removed_packs` rows that may keep these files on disk.
+
+    Raises DamagedState.
 
     The local index by digest has no sums, so it is compared with one scan of the table. That costs
     far less than hashing the whole table.

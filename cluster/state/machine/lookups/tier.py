@@ -1,4 +1,7 @@
-"""Queries about the tier. They only read, and find nothing in a state without a tier. Pure."""
+"""Queries which files are in the tier (the object store for cold files), and which await upload.
+
+They only read, and find nothing in a state without a tier. Pure.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ def tier_of(connection: Connection) -> Tier | None:
 
 
 def stored_among(connection: Connection, names: Iterable[bytes]) -> list[log_pb2.PackAddition]:
-    """Those of the packs and LFS files that are stored."""
+    """Returns which of these packs and LFS files are stored in the tier."""
     if not has_format(connection, TIER_FORMAT):
         return []
     names = list(names)
@@ -64,7 +67,7 @@ def stored_among(connection: Connection, names: Iterable[bytes]) -> list[log_pb2
 def stored_after(
     connection: Connection, after: bytes = b"", limit: int = _PAGE_FILES
 ) -> list[log_pb2.PackAddition]:
-    """The next stored files, by name. Empty at the end."""
+    """Returns the next page of files stored in the tier, by name. Empty at the end."""
     if not has_format(connection, TIER_FORMAT):
         return []
     check_page(connection, "stored", "name", (after,), limit)
@@ -75,7 +78,10 @@ def stored_after(
 def backlog_after(
     connection: Connection, after: Waiting | None = None, limit: int = _PAGE_FILES
 ) -> list[Waiting]:
-    """The next files of the backlog, the oldest first. Empty at the end."""
+    """Returns the next page of files that await upload to the tier, oldest first.
+
+    Empty at the end.
+    """
     if not has_format(connection, TIER_FORMAT):
         return []
     rows = connection.execute(
@@ -88,7 +94,7 @@ def backlog_after(
 
 
 def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.PackAddition]:
-    """The repository's files that are not stored."""
+    """Yields the repository's files that await upload to the tier."""
     if has_format(connection, TIER_FORMAT):
         for table, name in (("packs", "digest"), ("lfs_files", LFS_NAME.format(""))):
             check_rows(connection, table, repository_id)
@@ -104,7 +110,7 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
 
 
 def stored_names(connection: Connection) -> list[bytes]:
-    """Returns the names of all stored files at once, for a command on a stopped node."""
+    """Returns the names of all files in the tier at once, for a command on a stopped node."""
     if not has_format(connection, TIER_FORMAT):
         return []
     check_rows(connection, "stored")
@@ -112,8 +118,11 @@ def stored_names(connection: Connection) -> list[bytes]:
 
 
 def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[bytes, int]]:
-    """The next names of both tables, each with whether the file is stored. One order serves both,
-    so the pages miss no file that is stored meanwhile. Needs a tier."""
+    """Returns the next page of file names in the tier or its upload backlog, each with whether it
+    is uploaded.
+
+    One order serves both, so the pages miss no file that is stored meanwhile. Needs a tier.
+    """
     for table in ("stored", "backlog"):
         check_page(connection, table, "name", (after,), limit)
 
@@ -125,7 +134,7 @@ def rows_after(connection: Connection, after: bytes, limit: int) -> list[tuple[b
 
 
 def has_row(connection: Connection, name: bytes) -> bool:
-    """Whether the file is in the tier or in its backlog. The tier must be enabled."""
+    """Returns whether the file is in the tier or in its backlog. The tier must be enabled."""
     check_rows(connection, "stored", name)
     check_rows(connection, "backlog", name)
 
@@ -134,7 +143,7 @@ def has_row(connection: Connection, name: bytes) -> bool:
 
 
 def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:
-    """A repository with this file that lives, or can be undeleted at log time `now_ms`."""
+    """Returns a repository with this file that is live, or can be undeleted at `now_ms`."""
     return next(iter(holders_of(connection, name, now_ms, 1)), None)
 
 
@@ -158,8 +167,11 @@ def holders_of(connection: Connection, name: bytes, now_ms: int, limit: int) -> 
 
 
 def may_release(connection: Connection, name: bytes, now_ms: int, horizon_ms: int) -> bool:
-    """Whether no repository has the file, and none was deleted with it or has lost it after log
-    time `horizon_ms`. A purged repository keeps nothing."""
+    """Returns whether the tier may delete a file: no repository has it, and none removed it or was
+    deleted with it after log time `horizon_ms`.
+
+    A purged repository keeps nothing.
+    """
     if holder_of(connection, name, now_ms) is not None:
         return False
 

@@ -1,4 +1,6 @@
-"""The formats of a group's state that log entries migrate to. Pure, see apply.py.
+"""The version numbers of the state's schema (its formats), and queries for the current one.
+
+Pure, see apply.py.
 
 A format has the tables of all earlier formats; migrations.py adds them.
 """

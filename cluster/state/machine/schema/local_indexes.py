@@ -1,4 +1,6 @@
-"""SQLite indexes that belong to no state format. Pure, see apply.py.
+"""Optional SQLite indexes that each replica creates locally, outside the versioned schema.
+
+Pure, see apply.py.
 
 A state may lack them, so they may change the cost of a query but never its result.
 """

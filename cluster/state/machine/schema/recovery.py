@@ -1,4 +1,4 @@
-"""The tables for timelines, purges and cuts of the history: state format 4. Pure, see apply.py.
+"""The tables for timelines, purges and trimming the history: state format 4. Pure, see apply.py.
 
 A group's first command of level 6 adds them, so every replica migrates at the same index.
 """
@@ -67,7 +67,10 @@ class RepositoryCut(NamedTuple):
 
 
 def uses_access(connection: sqlite3.Connection) -> bool:
-    """Whether this state has applied a `ChangeAccess`. Format 4 has the tables in any case."""
+    """Returns whether any access setting (`ChangeAccess`) was ever applied to this state.
+
+    Format 4 has the tables in any case.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         # Not by the format's number, in which one wrong bit would turn all rules off.
         return bool(connection.execute("PRAGMA table_info(users)").fetchall())
@@ -76,7 +79,10 @@ def uses_access(connection: sqlite3.Connection) -> bool:
 
 
 def current_timeline(connection: sqlite3.Connection) -> int:
-    """The number of the state's timeline. It is also the incarnation of every repository."""
+    """Returns the number of the state's timeline.
+
+    It is also the incarnation of every repository.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         return FIRST_TIMELINE
     check_rows(connection, "timelines")
@@ -84,7 +90,7 @@ def current_timeline(connection: sqlite3.Connection) -> int:
 
 
 def purged_repositories(connection: sqlite3.Connection) -> list[str]:
-    """The ids of the repositories that were permanently removed."""
+    """Returns the ids of the repositories that were permanently removed."""
     if not has_format(connection, RECOVERY_FORMAT):
         return []
     check_rows(connection, "purged")
@@ -93,7 +99,10 @@ def purged_repositories(connection: sqlite3.Connection) -> list[str]:
 
 
 def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_ms: int) -> int:
-    """The log time up to which a retention is over. A restore starts every retention again."""
+    """Returns the log time up to which deletions have outlived `retention_ms`.
+
+    A restore starts every retention again.
+    """
     check_rows(connection, "timelines")
     horizon_ms = max(0, now_ms - retention_ms)
     query = "SELECT 1 FROM timelines WHERE cause = 'restore' AND time_ms > ?"
@@ -120,7 +129,9 @@ def whole_entries(
 
 
 def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
-    """(log index, log time) of the newest row that was cut from the history; zeros if none was."""
+    """Returns (log index, log time) of the newest row trimmed from the group's history; zeros if
+    none was.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         return 0, 0
     check_rows(connection, "history_cut")
@@ -128,7 +139,9 @@ def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
 
 
 def repository_cut(connection: sqlite3.Connection, repository_id: str) -> RepositoryCut | None:
-    """Where a repository's history was cut; None if it is whole."""
+    """Returns the newest transaction trimmed from a repository's history; None if the history is
+    complete.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         return None
     check_rows(connection, "cut_repositories", repository_id)

@@ -1,4 +1,6 @@
-"""Lets a lookup check the rows that it reads against their sums. Pure, see apply.py.
+"""Lets a query verify the rows that it reads against their stored checksums (sums).
+
+Pure, see apply.py.
 
 A check returns nothing, so it cannot change an entry's result. It does nothing on a state without
 sums, such as a restore's scratch copy. cluster/state/sums/ implements it.
@@ -35,20 +37,26 @@ _INTEGER_MAX = (1 << 63) - 1  # SQLite's
 
 
 class CheckingConnection(sqlite3.Connection):
-    """A connection to a state that may have sums."""
+    """An SQLite connection that can verify rows against their checksums, if the state has any."""
 
     def check_span(self, table: str, first: Key, last: Key) -> None:
-        """Checks the rows from `first` to `last`. Raises DamagedState."""
+        """Verifies the checksums of the rows with keys from `first` to `last`.
+
+        Raises DamagedState.
+        """
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
-        """See the function of this name."""
+        """Returns a context that speeds up checksum updates while refs are copied to a new fork."""
         return nullcontext()
 
 
 def copying_refs(
     connection: sqlite3.Connection, source_id: str, fork_id: str
 ) -> AbstractContextManager[None]:
-    """Makes it cheaper to copy a repository's refs to a new fork. Raises DamagedState.
+    """Returns a context that speeds up checksum updates while a repository's refs are copied to a
+    new fork.
+
+    Raises DamagedState.
 
     The block must change nothing else, and check no refs.
     """
@@ -58,7 +66,7 @@ def copying_refs(
 
 
 def check_rows(connection: sqlite3.Connection, table: str, *key: str | bytes | int) -> None:
-    """Checks that no row whose primary key begins with `key` is wrong or missing.
+    """Verifies by checksum that no row whose primary key begins with `key` is corrupt or missing.
 
     It costs about as much as reading those rows. Raises DamagedState.
     """
@@ -67,7 +75,7 @@ def check_rows(connection: sqlite3.Connection, table: str, *key: str | bytes | i
 
 
 def check_span(connection: sqlite3.Connection, table: str, first: Key, last: Key) -> None:
-    """Checks the rows from the key `first` up to all keys that begin with `last`.
+    """Verifies the checksums of the rows from `first` through all keys that begin with `last`.
 
     Raises DamagedState.
     """
@@ -78,7 +86,7 @@ def check_span(connection: sqlite3.Connection, table: str, first: Key, last: Key
 def check_each(
     connection: sqlite3.Connection, table: str, values: Iterable[str | bytes | int], *prefix: str
 ) -> None:
-    """Checks the rows whose key begins with `prefix` and then has one of the values."""
+    """Verifies the checksums of the rows whose key is `prefix` followed by one of the values."""
     for value in values:
         check_rows(connection, table, *prefix, value)
 
@@ -86,7 +94,7 @@ def check_each(
 def check_page(
     connection: sqlite3.Connection, table: str, columns: str, first: Key, count: int
 ) -> None:
-    """Checks `count` rows after the key `first`, or all if `count` is negative.
+    """Verifies the checksums of `count` rows after the key `first`, or of all if it is negative.
 
     `columns` begin the table's key. Only the last one varies, and `first` may leave it out.
     """
@@ -112,19 +120,24 @@ def check_history(
     after: int,
     until: int = _INTEGER_MAX,
 ) -> None:
-    """Checks a repository's rows for the revision counters above `after`, up to `until`."""
+    """Verifies the checksums of a repository's rows with revision counters above `after`, up to
+    `until`.
+    """
     if after < until:
         check_span(connection, table, (repository_id, after + 1), (repository_id, until))
 
 
 def check_indexed(connection: sqlite3.Connection, index: str, *values: str | bytes) -> None:
-    """Checks the entries of an index that have these values, and the rows that they lead to."""
+    """Verifies the checksums of the index entries with these values, and of the rows that they
+    point to.
+    """
     for key in _checked_entries(connection, index, values):
         check_rows(connection, CHECKED_INDEXES[index][0], *key)
 
 
 def check_holders(connection: sqlite3.Connection, index: str, digest: bytes) -> None:
-    """Checks a file's entries in an index, whether those repositories exist, and its removals.
+    """Verifies the checksums of the index entries that say which repositories have or had a file,
+    and of those repositories' rows.
 
     It skips the rows of `packs` and `lfs_files`, so a query that reads more than their index needs
     `check_indexed` too. That hashes another range of rows for each fork.

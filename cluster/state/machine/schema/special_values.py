@@ -1,4 +1,4 @@
-"""The stored values that mean something other than a time or a counter, and SQL that tests them.
+"""Sentinel values in the state's time and counter columns, and SQL conditions that test for them.
 
 Put the SQL into a query's text: SQLite uses a partial index only for a query that repeats the
 index's condition.
