@@ -1,1 +1,1 @@
-"""Gives every replica the packs that its log names: gate, copies, repair, scrub, sweep."""
+"""Replicates pack files outside the Raft log, and verifies, refetches and garbage-collects them."""

@@ -1,7 +1,8 @@
-"""Brings one pack or LFS file to a majority of a group, and over a narrow link only once.
+"""Replicates one pack or LFS file to a majority of a group, sending it over a low-bandwidth link
+only once.
 
 All copies begin together. If several are slow, they probably share a link. Then only one continues,
-and the other replicas pull the file from its receiver. Must not know how bytes travel.
+and the other replicas pull the file from its receiver.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class Copy(NamedTuple):
 
 @dataclasses.dataclass(eq=False)
 class Copies:
-    """The copies of one file to the replicas of a group. Runs in the core's event loop."""
+    """Coordinates the concurrent transfers of one file to the replicas of a group.
+
+    Runs in the core's event loop.
+    """
 
     status: Callable[[], GroupStatus]
     spawn: Callable[[Copying], asyncio.Task[None]]
@@ -73,16 +77,18 @@ class Copies:
                 self.start(replica, self.send)
 
     def is_majority(self, replicas: Collection[str]) -> bool:
-        """Whether the replicas include a majority of the voters."""
+        """Returns whether the replicas include a majority of the voters."""
         voters = [r.replica_id for r in self.status().configuration.replicas if r.votes]
         return 2 * sum(voter in replicas for voter in voters) > len(voters)
 
     def is_enough(self, replicas: Collection[str]) -> bool:
-        """Whether the replicas are a majority with the leader."""
+        """Returns whether the replicas include both a majority of the voters and the leader."""
         return self.status().leader in replicas and self.is_majority(replicas)
 
     def may_succeed(self) -> bool:
-        """Returns whether the running copies can reach a majority or, after that, the leader."""
+        """Returns whether the running transfers can still reach a majority or, once a majority has
+        the file, the leader too.
+        """
         coming = self.with_copy(lambda progress: progress.is_alive or progress.is_narrow)
         if self.status().leader is None and any(
             c.progress.is_narrow for c in self.running.values()
@@ -91,7 +97,7 @@ class Copies:
         return (self.is_enough if self.is_majority(self.holders) else self.is_majority)(coming)
 
     async def to_majority(self, timeout_s: float, waiting: Callable[[], None]) -> Sequence[str]:
-        """Copies until a majority with the leader has the file; returns and raises as `result`.
+        """Copies the file until the leader and a majority have it; returns and raises as `result`.
 
         `timeout_s` ends the retries, but no copy that makes progress. Calls `waiting()` often.
         """
@@ -135,7 +141,7 @@ class Copies:
         )
 
     async def wait(self) -> None:
-        """Waits a moment for a copy to end, and then updates."""
+        """Waits briefly for a transfer to finish, and then calls `update`."""
         tasks = [copy.task for copy in self.running.values()]
         if tasks:
             await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
@@ -145,7 +151,9 @@ class Copies:
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
     def update(self) -> None:
-        """Records the copies that have ended, starts pulls, and keeps one of the slow copies."""
+        """Collects finished transfers, and of several slow ones keeps only one; the other replicas
+        then pull the file from its receiver.
+        """
         replicas = {r.replica_id: r for r in self.status().configuration.replicas}
         for replica, (task, progress) in list(self.running.items()):
             if not task.done():
@@ -207,7 +215,9 @@ class Copies:
         return [one for one, trip_s in trips_s.items() if trip_s >= near_s]
 
     def with_copy(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
-        """Returns the holders, the replicas whose copy counts, and those that will pull it."""
+        """Returns the replicas that have the file, those whose transfer satisfies `counts`, and
+        those that will pull it from them.
+        """
         found = self.holders | {one for one, copy in self.running.items() if counts(copy.progress)}
         return found | {one for one, source in self._sources.items() if source in found}
 

@@ -1,7 +1,8 @@
-"""Sends a pack's derived files after the pack, so that no other node has to compute them again.
+"""Sends the files computed from a pack (derived files, such as its commit graph) along with it, so
+that peers need not recompute them.
 
 Owns which files are sent and how their chunks are collected. A transfer never fails because of
-them: a node derives what it lacks. Must not know what the files hold.
+them: a node derives what it lacks.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ _BYTES_MAX = 1024**3
 def derived_chunks(
     layout: GroupLayout, header: peer_pb2.PackHeader, chunk_bytes: int
 ) -> Iterator[peer_pb2.DerivedChunk]:
-    """The derived files that this node has of a pack. Each step blocks."""
+    """Yields the chunks of the files that this node has computed from a pack, such as its commit
+    graph.
+
+    Each step blocks.
+    """
     left = _BYTES_MAX
     for kind in DERIVED_KINDS:
         places = [layout.quarantine_derived(header.digest, kind)]

@@ -45,7 +45,9 @@ class DurablePacks:
         self.on_lost: Callable[[], None] | None = None
 
     def has(self, group: int, digest: bytes, repository_id: str = "") -> bool:
-        """Whether the pack is known to be durable anywhere in `group`, or is in that repository."""
+        """Returns whether the pack is known to be durable anywhere in `group`, or is in that
+        repository.
+        """
         if digest in self._digests.get(group, ()):
             return True
         layout = self._layouts.get(group)
@@ -61,7 +63,9 @@ class DurablePacks:
         return True
 
     def is_discarded(self, group: int, digest: bytes) -> bool:
-        """Whether the pack's files must not count, because they are damaged or being deleted."""
+        """Returns whether the pack's files must be ignored, because they are damaged or being
+        deleted.
+        """
         return (group, digest) in self._discarded
 
     def add(self, group: int, digest: bytes) -> None:
@@ -72,13 +76,18 @@ class DurablePacks:
             self._coming.pop((group, digest), None)
 
     def expect(self, group: int, digest: bytes) -> None:
-        """Notes a pack whose entry is about to enter the journal. Apply calls `add` for it."""
+        """Records that a pack will arrive inside a log entry that is about to be appended.
+
+        Apply calls `add` for it.
+        """
         if not self.has(group, digest):
             with self._lock:
                 self._coming[group, digest] = None
 
     def is_expected(self, group: int, digest: bytes) -> bool:
-        """Whether the pack's entry is not applied yet; also true if that entry was overwritten."""
+        """Returns whether the pack is in an appended entry that is not applied yet; also true if
+        that entry was overwritten.
+        """
         return (group, digest) in self._coming
 
     def discard(self, group: int, digest: bytes) -> None:
@@ -88,13 +97,16 @@ class DurablePacks:
             self._discarded[group, digest] = None
 
     def digests(self, group: int) -> frozenset[bytes]:
-        """All digests known to be held in `group`, as of now."""
+        """Returns all digests known to be held in `group`, as of now."""
         with self._lock:
             return frozenset(self._digests.get(group, ()))
 
     @classmethod
     def scan(cls, layouts: Mapping[int, GroupLayout]) -> DurablePacks:
-        """Lists the LFS files and the packs outside repositories, when a node starts. Blocks.
+        """Builds the table at startup, from the LFS files and the packs that are not in a
+        repository's folder.
+
+        Blocks.
 
         A name seen here may stem from a rename whose folder was not fsynced before a crash, so that
         is done first.

@@ -1,7 +1,7 @@
 """The limits, connections and metrics that `sender.py` and `receiver.py` share.
 
 Nodes stage packs ahead of a transaction, and fetch missing ones. An LFS file travels as a pack
-without an index. Must not know of Raft or of what is in a pack.
+without an index.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ class PackLimits:
     threads: int = 8  # mostly waiting in fsync
 
     def silence_s_for(self, header: peer_pb2.PackHeader) -> float:
-        """Returns how long a peer may be silent during the transfer of this pack."""
+        """Returns the idle timeout for the transfer of this pack, which grows with its size."""
         size = header.pack_bytes + header.index_bytes
         return self.silence_s + size / self.checked_bytes_per_s_min
 
 
 class PeerLinks:
-    """Provides the connections for transfers in both directions, and their watchdogs."""
+    """Provides the gRPC connections and idle timeouts for pack transfers in both directions."""
 
     def __init__(
         self, clients: PeerClients, is_unreached: Callable[[str], bool] = lambda node: False
@@ -77,7 +77,7 @@ class PeerLinks:
         return self._clients.stub(peer, bulk=True)
 
     def watchdog(self, node: str, silence_s: float, progress: Progress | None = None) -> Watchdog:
-        """Returns a watchdog for one transfer to or from `node`."""
+        """Returns the idle timeout (a `Watchdog`) for one transfer to or from `node`."""
         progress = progress or Progress()
         return Watchdog(node, silence_s, self._is_unreached, self.received_at, progress)
 

@@ -1,4 +1,4 @@
-"""Runs the core's file operations in threads, so that no fsync holds up its event loop."""
+"""Runs the core's file operations in a thread pool, so that no fsync blocks its event loop."""
 
 from __future__ import annotations
 
@@ -76,8 +76,10 @@ class FileThreads:
             raise fatal from error
 
     def soon(self, function: Callable[[], None]) -> None:
-        """Runs `function`, which closes files, in a thread. Does not wait, because the caller may
-        be in the middle of a cancellation."""
+        """Schedules `function`, which closes files, on the thread pool.
+
+        Does not wait, because the caller may be in the middle of a cancellation.
+        """
         try:
             self._executor.submit(function)
         except RuntimeError, Unavailable:  # closed meanwhile

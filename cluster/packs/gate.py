@@ -49,7 +49,7 @@ class UncheckedReplacement(PackNeed):
 
 
 def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
-    """The packs and LFS files that a command adds and does not bring along."""
+    """Returns the packs and LFS files that a command adds, except its inline packs."""
     match command.WhichOneof("kind"):
         case "add_lfs_files":
             added = command.add_lfs_files
@@ -77,19 +77,19 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
 
 
 def read_scope(command: log_pb2.Command) -> str:
-    """The repository whose readers must see the command; see `PackGate.scope`."""
+    """Returns the repository whose reads must wait for the command; see `PackGate.scope`."""
     if command_kind(command) in ("stored", "release", "cut_history", "empty_tombstones"):
         return ""  # they change how long and where data is kept, and no ref, object or setting
     return command_scope(command) or EVERY_SCOPE
 
 
 def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"") -> PackNeed:
-    """An LFS file as a pack without an index."""
+    """Describes an LFS file as a `PackNeed`: a pack without an index."""
     return PackNeed(repository_id, lfs_name(file.oid), b"", file.size, 0, request_id)
 
 
 def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
-    """The packs whose bytes are in the command."""
+    """Returns the packs whose bytes are inline in the command."""
     return [pack for pack in pushed_packs(command) if pack.encoding == log_pb2.PACK_ENCODING_INLINE]
 
 
@@ -256,7 +256,7 @@ class StagedPackGate:
         self.packs_arrived(group)
 
     async def close(self) -> None:
-        """Cancels the fetches and checks under way; what they staged in part is swept."""
+        """Cancels the running fetches and checks; the sweep later deletes their partial files."""
         tasks = list(self._running.values())
         for task in tasks:
             task.cancel()

@@ -1,4 +1,4 @@
-"""Writes one pack or LFS file to disk while it arrives. Must not know where it comes from."""
+"""Writes one pack or LFS file to disk while it arrives."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ start rewrites the packs that came since the last sync.
     groups/<group>/synced-packs     index of an entry: the files of all packs up to it are durable
 
 Owns that record, that start, and the other way round: taking the packs out of a command that is too
-large for one entry. Must not know how entries are ordered.
+large for one entry.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ def sync_packs_now(layout: GroupLayout, store: StateStore) -> None:
 
 
 def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> set[bytes]:
-    """Restores and syncs the packs that entries brought since the last sync, if the state names
-    them or some of their files exist. Runs at a start, before any other code reads the folders.
-    Blocks.
+    """Rewrites and syncs, from the journal, the inline packs that a crash may have lost or torn.
+
+    Those are the packs of the entries since the last sync, if the state refers to them or some of
+    their files exist. Runs at a start, before any other code reads the folders. Blocks.
 
     Files are written again without being checked: after a sync that failed, a lost page still reads
     well until the power goes. The files of entries that the state does not have yet count too: the
@@ -98,8 +99,11 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
 
 
 def restore_written_packs(layout: GroupLayout, journal: Journal) -> None:
-    """Restores and syncs the unsynced packs that have files, without reading the state. A repair's
-    snapshot would otherwise link a file that a power cut has torn into other repositories. Blocks.
+    """Rewrites and syncs, from the journal, the unsynced inline packs whose files exist, without
+    reading the state.
+
+    A repair's snapshot would otherwise link a file that a power cut has torn into other
+    repositories. Blocks.
 
     Raises FatalError.
     """

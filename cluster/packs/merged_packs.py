@@ -27,7 +27,10 @@ _WAIT_S_MAX = 18.0
 
 
 class MergedPacks:
-    """Frees merged packs while the disk is low on space. Runs in the core's event loop."""
+    """Deletes the packs that a consolidation has replaced early, while the disk is low on space.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,9 @@ class MergedPacks:
                     self._space_freed_at = ended + REMOVED_PACKS_S + 2
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Waits until so many bytes fit above the reserve, or no more space is likely to come."""
+        """Waits until `size_bytes` fit on the disk above its reserve, or no more space is likely to
+        be freed.
+        """
         began = time.monotonic()
         self._waiters += 1
         self._space.drop_measurement()  # the writer has measured later than this process

@@ -45,7 +45,7 @@ def check_header(header: peer_pb2.PackHeader, pack_bytes_max: int) -> None:
 
 
 def writer_for(layout: GroupLayout, header: peer_pb2.PackHeader) -> PackWriter | LfsWriter:
-    """The writer for a pack or an LFS file that comes from another node."""
+    """Returns the writer for a pack or an LFS file that comes from another node."""
     if (oid := lfs_oid(header.digest)) is None:
         return PackWriter(layout, header)
     temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}-lfs.tmp"
@@ -190,14 +190,19 @@ class PackReader:
         self._descriptors: list[int] = []
 
     def open(self) -> None:
-        """Raises NotFound when this node lacks the pack, or has other sizes under its name."""
+        """Opens the pack and its index, or the LFS file.
+
+        Raises NotFound when this node lacks the pack, or has other sizes under its name.
+        """
         with self._lock:
             if not self._closed:
                 for part in (0,) if lfs_oid(self._header.digest) else (0, 1):
                     self._descriptors.append(_open_part(self._layout, self._header, part))
 
     def read(self, size: int) -> bytes:
-        """Up to `size` bytes, less only at the end; empty at the end, and when closed."""
+        """Reads up to `size` bytes, fewer only at the end; returns no bytes at the end, or when
+        closed.
+        """
         with self._lock:
             return self._read(size)
 
@@ -242,8 +247,11 @@ def read_small(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
 def stage_small(
     layout: GroupLayout, packs: Iterable[tuple[peer_pb2.PackHeader, bytes]]
 ) -> set[bytes]:
-    """Writes those results of `read_small` that match their headers durably into quarantine, and
-    returns their digests. Raises OSError."""
+    """Verifies small packs (results of `read_small`), writes the valid ones durably into
+    quarantine, and returns their digests.
+
+    Raises OSError.
+    """
     stem, staged = f"{layout.quarantine}/stage-{uuid.uuid4().hex}", set()
     names: dict[str, str] = {}
     try:

@@ -1,5 +1,4 @@
-"""Periodically finds packs that the state names and this disk lacks, and fetches them from any node
-that has them.
+"""Periodically refetches, from any node, the packs that the state refers to but this disk lacks.
 
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
 its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
@@ -109,7 +108,7 @@ class PackRepair:
         held.on_lost = self._scan_soon
 
     def describe(self, group: core_pb2.CoreGroupStatus) -> None:
-        """Adds what is missing to a group's status."""
+        """Adds the number and size of the missing packs to a group's status."""
         known = self._known.get(group.group, _Known())
         group.packs_total = known.total
         group.packs_missing = len(known.missing)

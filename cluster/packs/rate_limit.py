@@ -1,4 +1,4 @@
-"""Limits a transfer to a given number of bytes per second, and a scan to a share of a core."""
+"""Limits the bandwidth of transfers, and the CPU share of background scans."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ScanPace:
         return await asyncio.to_thread(timed)
 
     async def rest(self) -> None:
-        """Waits in proportion to the CPU time of the steps since the last rest."""
+        """Sleeps in proportion to the CPU time that the steps have used since the last call."""
         if self._used_s > 0:
             await asyncio.sleep(self._used_s / _SCAN_SHARE)
             self._used_s = 0.0

@@ -1,8 +1,8 @@
-"""Brings packs and LFS files into this node's quarantine: its own, staged ones and fetched ones.
+"""Receives packs and LFS files into this node's quarantine folder: from local workers, pushed by
+peers, or fetched from them.
 
 A pack is held once both files are durable in quarantine under their digest. One class owns all
 arrivals, because they share the disk's space, and a fetch gives way to a staged copy of its pack.
-Must not know of Raft or of what is in a pack.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class PackReceiver:
     # ---- files that are on this disk or in memory
 
     async def adopt(self, header: peer_pb2.PackHeader) -> None:
-        """Records as held a pack that a worker of this node has put durably into quarantine.
+        """Registers a pack that a local worker has already written durably into quarantine.
 
         Raises NotFound when it is not there with the announced sizes.
         """
@@ -148,7 +148,9 @@ class PackReceiver:
     async def keep_lfs_files(
         self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool = False
     ) -> None:
-        """Stores the files durably. Checks those `from_peer`; this node's edge has checked its own.
+        """Stores the request's LFS files durably on this node.
+
+        Verifies those that are `from_peer`; this node's edge has checked its own.
 
         Raises InvalidArgument, StorageFull, FatalError.
         """
@@ -179,7 +181,7 @@ class PackReceiver:
         enough: Callable[[], Awaitable[Any]],
         sender: str,
     ) -> peer_pb2.StagePackResponse:
-        """Answers a StagePack call once the pack is durable here.
+        """Handles a StagePack call: receives a pack that a peer pushes, and syncs it.
 
         `enough()` tells the sender that the rest is not wanted. Raises InvalidArgument,
         CorruptPack, StorageFull, FatalError; nothing of the pack is left then.
@@ -262,8 +264,8 @@ class PackReceiver:
         *,
         pace: RateLimit | None = None,
     ) -> None:
-        """Brings a pack into this node's quarantine from the first of `peers` that gives it; the
-        first of them should have it.
+        """Downloads a pack into quarantine from the first of `peers` that can serve it; the first
+        peer is expected to have it.
 
         Concurrent fetches of one pack share one transfer, and an interrupted one continues where it
         stopped, at the next peer too. `pace` slows the arrival down. Raises PackLost,
@@ -284,8 +286,11 @@ class PackReceiver:
     async def fetch_batch(
         self, peer: PeerAddress, request: peer_pb2.FetchPacksRequest, pace: RateLimit
     ) -> set[bytes] | None:
-        """Brings small packs durably into quarantine, and returns the digests of those that came;
-        None if the call failed. Raises StorageFull, Unavailable, FatalError."""
+        """Downloads several small packs durably into quarantine with one call, and returns the
+        digests received; None if the call failed.
+
+        Raises StorageFull, Unavailable, FatalError.
+        """
         group, call = request.group, self._links.stub(peer).FetchPacks(request)
         timeout_s = self._limits.silence_s + FETCH_BATCH_BYTES_MAX / UNARY_BYTES_PER_S_MIN
         try:
@@ -311,7 +316,10 @@ class PackReceiver:
         request: peer_pb2.PullPackRequest,
         write: Callable[[peer_pb2.PullPackResponse], Awaitable[Any]],
     ) -> None:
-        """Answers a PullPack call. Raises as `fetch`."""
+        """Handles a PullPack call: fetches a pack from the third node that the caller names.
+
+        Raises as `fetch`.
+        """
         header, source = request.pack, PeerAddress(request.source_node, request.source_address)
         work_for(Work(header.request_id))  # this task ends with the call
         # If the entry overtook this call, the gate fetches from the leader, perhaps over the link.
@@ -330,7 +338,9 @@ class PackReceiver:
             raise NotFound(f"{described(header.digest)} was lost here")
 
     def fetched_at(self, group: int) -> float:
-        """Returns when bytes of a file last came that this node waited for (`time.monotonic`)."""
+        """Returns when this node last received bytes of a file that it was waiting for
+        (`time.monotonic`).
+        """
         return self._fetched_at.get(group, -math.inf)
 
     async def _fetch_unless_staged(

@@ -97,7 +97,7 @@ class ColdPacks(Protocol):
 
 
 def replacement_of(command: log_pb2.Command) -> Replacement | None:
-    """The body of a command that replaces packs; None for any other command."""
+    """Returns the body of a command that replaces packs; None for any other command."""
     match command.WhichOneof("kind"):
         case "replace_packs":
             return command.replace_packs
@@ -137,7 +137,7 @@ class ReplacementChecks:
         self.votes: Callable[[int], bool] = lambda group: True
 
     async def close(self) -> None:
-        """Ends the checks under way."""
+        """Cancels the running checks, and closes the readers."""
         tasks = list(self._running.values())
         for task in tasks:
             task.cancel()
@@ -148,13 +148,17 @@ class ReplacementChecks:
             reader.close()
 
     def passed(self, group: int, body: Replacement) -> bool:
-        """Whether the replacement was checked here and found right. Any thread; never blocks."""
+        """Returns whether this node has verified the replacement packs successfully.
+
+        Any thread; never blocks.
+        """
         key = self._key(group, body)
         # A verdict with all packs outlives their eviction.
         return key in self._passed or (group, key[1], ()) in self._passed
 
     async def until_overtaken(self, group: int, body: Replacement) -> None:
-        """Returns once this node is beyond a prune's revision, so that apply will refuse it.
+        """Waits until the repository has changed since a prune was computed, so that apply will
+        reject the prune.
 
         For a merge it never returns, because that verdict does not depend on the state.
         """
@@ -184,7 +188,8 @@ class ReplacementChecks:
         return group, type(body).__name__.encode() + digest, absent
 
     async def check_staged(self, header: peer_pb2.PackHeader) -> None:
-        """Checks a pack that a peer has just staged here with the command that will add it.
+        """Verifies a replacement pack that a peer has just sent here, against the merge or prune
+        command that will add it.
 
         A prune that adds no pack comes with one that it removes. A prune of LFS files alone comes
         with any pack.
@@ -209,7 +214,8 @@ class ReplacementChecks:
     async def check(
         self, group: int, body: Replacement, *, ahead: bool = False, at_gate: bool = False
     ) -> None:
-        """Returns once the replacement has passed; concurrent callers share one check.
+        """Verifies that the new packs of a merge or prune lose no needed object; concurrent callers
+        share one check.
 
         A pack that it removes and this node does not hold is left out of the comparison. A replica
         that has the log up to here has had every pack of the set: so that pack is not in the set

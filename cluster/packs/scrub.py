@@ -1,6 +1,7 @@
-"""Re-reads every pack that the state names against its SHA-256 digests, slowly and for ever, and
-replaces a damaged pack by a good copy from this disk or another node. A pack that a reader failed
-on is checked within seconds.
+"""Verifies all stored packs against their SHA-256 digests in the background, and replaces a damaged
+one with a good copy from this disk or another node.
+
+A pack that a reader failed on is checked within seconds.
 
 Owns the record of the running and of the last pass. A damaged file is moved to
 groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most

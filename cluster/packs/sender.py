@@ -1,8 +1,9 @@
-"""Sends this node's packs and LFS files to other nodes: stages them there, and serves fetches.
+"""Sends this node's packs and LFS files to other nodes: pushes them ahead of their log entry, and
+serves fetches.
 
 To *stage* a pack is to copy it into a peer's quarantine before a log entry names it. The peer
 answers only when it has checked the digests and synced the files, so a copy that is reported as
-done is durable. This module only reads the disk. Must not know of Raft or of what is in a pack.
+done is durable. This module only reads the disk.
 """
 
 from __future__ import annotations
@@ -155,7 +156,10 @@ class PackSender:
         progress: Progress,
         header: peer_pb2.PackHeader,
     ) -> None:
-        """Has `peer` fetch a pack from `source`; durable there on return. Raises as `stage`."""
+        """Asks `peer` to fetch a pack from `source`, and returns once it is durable there.
+
+        Raises as `stage`.
+        """
         request = peer_pb2.PullPackRequest(
             pack=header, source_node=source.node, source_address=source.address
         )
@@ -174,7 +178,10 @@ class PackSender:
         request: peer_pb2.FetchPackRequest,
         write: Callable[[peer_pb2.FetchPackResponse], Awaitable[Any]],
     ) -> None:
-        """Answers a FetchPack call. Raises InvalidArgument, NotFound, Unavailable."""
+        """Handles a FetchPack call: streams a pack or LFS file to the peer.
+
+        Raises InvalidArgument, NotFound, Unavailable.
+        """
         header = request.pack
         work_for(Work(header.request_id))  # this task ends with the call
         check_header(header, self._limits.pack_bytes_max)
@@ -189,7 +196,10 @@ class PackSender:
                 await write(peer_pb2.FetchPackResponse(derived=derived))
 
     async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]:
-        """Answers a FetchPacks call. Raises InvalidArgument, NotFound."""
+        """Handles a FetchPacks call: returns several small packs at once.
+
+        Raises InvalidArgument, NotFound.
+        """
         layout, packs = layout_of(self._layouts, request.group), request.packs
         if sum(one.pack_bytes + one.index_bytes for one in packs) > FETCH_BATCH_BYTES_MAX:
             raise InvalidArgument(f"a batch of packs has at most {FETCH_BATCH_BYTES_MAX} bytes")

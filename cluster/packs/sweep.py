@@ -275,7 +275,9 @@ class Sweeper:
         return found
 
     def held_by_base_s(self) -> float:
-        """Returns for how long a running base has kept the sweep from deleting files, or 0."""
+        """Returns for how long a backup snapshot (a base) in progress has kept the sweep from
+        deleting files, or 0.
+        """
         waits = (at for (_, cause), at in self._waits.items() if cause == _BASE)
         return max((last - first for first, last in waits), default=0.0)
 
@@ -359,8 +361,10 @@ class Sweeper:
     async def sweep_merged(
         self, group: int, index_max: int, read_counters: Mapping[str, int]
     ) -> tuple[int, bool]:
-        """Removes the packs that merges up to entry `index_max` replaced, whatever their retention,
-        and cuts the log for them. `read_counters` has the oldest revision in use, by repository.
+        """Deletes the packs that merges up to entry `index_max` replaced, ignoring their retention,
+        and compacts the log past those merges.
+
+        `read_counters` has the oldest revision in use, by repository.
 
         Returns how many files were removed, and whether there were merged packs at all.
         """
@@ -399,8 +403,11 @@ class Sweeper:
         return removed, True
 
     async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> bool:
-        """Drops the log's entries up to the last one that adds one of the packs, but none from
-        index `pin` on. Returns whether `pin` has kept such an entry."""
+        """Compacts the log through the last entry that adds one of the packs, but keeps the entries
+        from index `pin` on.
+
+        Returns whether `pin` has kept such an entry.
+        """
         named, _ = await self.named_by_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
             await self._cut_log(group, min(last + 1, pin or last + 1))
@@ -409,8 +416,11 @@ class Sweeper:
     async def let_go(
         self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int
     ) -> set[bytes]:
-        """Drops those packs from `DurablePacks` that neither the log nor a snapshot needs, and
-        returns them. The caller holds the group's lock, and has just asked `named_by_log`."""
+        """Releases the packs that neither the log nor a snapshot needs: removes them from
+        `DurablePacks`, and returns them.
+
+        The caller holds the group's lock, and has just asked `named_by_log`.
+        """
         free = digests - named.keys() - self._sent(group)
         found = [_Found("stored", frozenset({one})) for one in free]
         gone = await asyncio.wrap_future(
@@ -541,7 +551,7 @@ class Sweeper:
     # ---- finding the packs that the log references; on the Raft thread, in small steps
 
     async def named_by_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
-        """Scans the log after index `scanned`.
+        """Finds the packs that the log's entries after index `scanned` refer to.
 
         Returns the packs that its entries add, each with its last index, and the last index read.
         """

@@ -1,4 +1,4 @@
-"""Measures a transfer between two nodes, and ends it when it stalls."""
+"""Measures the progress of a transfer between two nodes, and aborts it when it stalls."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _WRITE_S_MAX = 0.25  # no more of one write counts, so a paused peer does not pa
 
 @dataclasses.dataclass(slots=True)
 class Progress:
-    """How far a copy to a peer has come."""
+    """The progress and throughput of one file transfer to a peer."""
 
     sent_bytes: int = 0
     writing_s: float = 0.0
@@ -35,26 +35,26 @@ class Progress:
     is_alive: bool = False  # the peer answers pings, or takes bytes
 
     def wrote(self, size_bytes: int, seconds: float) -> None:
-        """Counts one write, and how long the link held it up."""
+        """Records one completed write, and how long it was blocked."""
         self.sent_bytes, self.write_began_at = self.sent_bytes + size_bytes, math.inf
         self.writing_s += min(seconds, _WRITE_S_MAX)
 
     @property
     def is_slow(self) -> bool:
-        """Whether the link is narrow, or a live peer has blocked the current write for long."""
+        """Whether bandwidth is low, or a live peer has blocked the current write for long."""
         if self.is_alive and time.monotonic() > self.write_began_at + _BLOCKED_S:
             return True
         return self.is_narrow
 
     @property
     def is_narrow(self) -> bool:
-        """Whether several completed writes have shown a narrow link."""
+        """Whether several completed writes have shown that the link has low bandwidth."""
         return self.writing_s >= max(_MEASURED_AFTER_S, self.sent_bytes / _SLOW_BYTES_PER_S)
 
 
 @dataclasses.dataclass(slots=True)
 class Watchdog:
-    """Bounds each wait of a transfer for its peer, but not the whole transfer.
+    """An idle timeout: limits each read or write of a transfer, but not the whole transfer.
 
     A transfer's pings queue behind its bytes, so Raft's connection tells whether a peer is gone.
     """
