@@ -3,7 +3,7 @@
 Others reach it meanwhile by the address that its own streams announce (`peer/link.py`). If all
 nodes moved at once, none reaches another, so this node tries the addresses in its own
 configuration. Owns the change of an address, on the node that moved and on the leader that it asks,
-and the search for a node that is there already. Must not know why it moved.
+and the search for a node that is there already.
 """
 
 from __future__ import annotations
@@ -49,7 +49,9 @@ class _Links(Protocol):
 
 
 async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
-    """Looks at `places` for unreachable members, for ever, and tells their links the address."""
+    """Polls the configured addresses (`places`) for unreachable members forever, and redirects
+    their connections when it finds one.
+    """
     while True:
         await next_tick(_FIND_INTERVAL_S)
         for place in places if links.unreached() else ():
@@ -71,8 +73,10 @@ async def call_founders(
     places: Sequence[PeerAddress],
     own_address: str,
 ) -> None:
-    """Runs for ever: tells the nodes at `places` where this member listens, while one of them may
-    be empty. If only later nodes have their disks, the founders' configuration names no member.
+    """Announces this member's address to the configured nodes (`places`) forever, in case one of
+    them has lost its disk.
+
+    If only later nodes have their disks, the founders' configuration names no member.
     """
     request = peer_pb2.IdentifyRequest(member_address=own_address)
     while True:
@@ -88,7 +92,8 @@ async def call_founders(
 
 
 def living_twin(host: RaftHost, groups: Sequence[int], node: str, replica_id: str) -> str:
-    """Returns why a node must not rejoin with a new replica id, or "" if it may.
+    """Returns an error message if the node is already running as another replica, and so must not
+    rejoin; otherwise "".
 
     It must not while its former replica is alive. Two machines have its certificate then, and an
     emptied disk is no reason to remove a good one.
@@ -147,7 +152,9 @@ async def announce_address(
     interval_s: float = _INTERVAL_S,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> None:
-    """Returns once every group that has this replica knows it by `me.peer_address`."""
+    """Publishes this node's new address, and returns once the configuration of each of its groups
+    has it.
+    """
     request = peer_pb2.RejoinRequest(
         node=me.node, replica_id=me.replica_id, peer_address=me.peer_address, boot=boot
     )

@@ -1,7 +1,7 @@
 """Renews and reloads a running node's peer certificate, and reports its expiry.
 
 Open connections outlive an expired certificate, so without this a cluster would look healthy until
-a node restarts. Must not know who uses the certificate.
+a node restarts.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def certificate_report(
 
 
 class CertificateWatch:
-    """Follows the files of [cluster.tls], and passes new credentials to its `subscribers`.
+    """Watches the files of [cluster.tls], and passes new credentials to its `subscribers`.
 
     Runs in the core's event loop.
     """
@@ -70,7 +70,10 @@ class CertificateWatch:
         seconds_left.set_function(lambda: (self.credentials.expires_at - now()).total_seconds())
 
     async def run(self) -> None:
-        """Checks every few seconds. A timer for the renewal's date would miss a stepped clock."""
+        """Calls `refresh` every few seconds, forever.
+
+        A timer for the renewal's date would miss a stepped clock.
+        """
         while True:
             try:
                 await self.refresh()
@@ -79,7 +82,7 @@ class CertificateWatch:
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def refresh(self) -> None:
-        """Checks the clock and the files once."""
+        """Renews the certificate if that is due, and reloads the files if they have changed."""
         credentials = await call_external("the files of [cluster.tls]", self._renew_and_load)
         if credentials != self.credentials:
             self._use(credentials)
@@ -88,7 +91,9 @@ class CertificateWatch:
         self._warn_daily()
 
     def reports(self) -> Iterator[core_pb2.CoreCertificate]:
-        """Describes the certificate in use, its CA, and the record's copy of the CA."""
+        """Yields status reports on the node's certificate, its CA, and the copy of the CA in the
+        `ClusterRecord`.
+        """
         yield certificate_report(
             "node",
             self._certificate,

@@ -2,7 +2,7 @@
 
 Nodes that lost their disks and their certificates look like new nodes. Only a record that outlives
 the disks keeps them from founding a second cluster. The record is written once, and nothing but
-founding depends on it. Must not know where the record is kept (rpc/node/kubernetes_record.py).
+founding depends on it.
 """
 
 from __future__ import annotations
@@ -57,14 +57,19 @@ class ClusterRecord(Protocol):
         """Returns what the record holds, or None if it is empty."""
 
     async def fill(self, founding: Founding) -> Founding:
-        """Fills an empty record atomically. Returns what the record holds afterwards."""
+        """Writes the cluster's founding to the record atomically, if the record is empty.
+
+        Returns what the record holds afterwards.
+        """
 
 
 async def keep_filled(
     record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
 ) -> None:
-    """Fills the record whenever it is empty, for ever: the cluster may be restored, or older than
-    the record."""
+    """Writes this cluster's founding to the record whenever the record is empty, forever.
+
+    The cluster may have been restored, or be older than the record.
+    """
     assert member.founding is not None
     own = Founding(member.cluster_id, frozenset(r.replica_id for r in member.founding.replicas))
     last_error = ""

@@ -36,7 +36,8 @@ class CommittedMembers:
         self._known: tuple[int, DesiredMembers] | None = None  # with the number of `changes`
 
     async def desired_members(self) -> DesiredMembers:
-        """Reads the running membership change and the nodes' marks from the local directory.
+        """Reads the membership change in progress, the draining nodes and the permanent learners
+        from the local state.
 
         Raises Unavailable, FatalError.
         """
@@ -49,7 +50,7 @@ class CommittedMembers:
         return found
 
     async def configurations(self) -> dict[int, log_pb2.Configuration]:
-        """The newest committed configuration of each group that this node's states hold."""
+        """Returns the newest committed configuration of each group that this node's states hold."""
         return {
             group: (await self._in_thread(reader.configuration)) or self._founding
             for group, reader in self._readers.items()

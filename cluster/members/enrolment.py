@@ -1,9 +1,8 @@
-"""How a node gets its certificate: it makes the CA, derives it from a shared secret, or renews the
-certificate.
+"""Creates and renews this node's certificate, with a new CA or one derived from a shared secret.
 
 Owns the files of [cluster.tls]. A crash at any step can be resumed: the certificate is written
 last, and whatever was written before is used again. A node that has no certificate but a join token
-asks a member (`joining.py`). Must not know the members.
+asks a member (`joining.py`).
 """
 
 from __future__ import annotations
@@ -124,7 +123,8 @@ def enrol_founder(files: TlsFiles, now: datetime.datetime) -> None:
 
 
 def founders_authority(files: TlsFiles, now: datetime.datetime) -> Issued:
-    """Returns the CA that the operator or a start that died has left, or else a new one.
+    """Returns the existing CA, provided by the operator or left by an interrupted start, or else
+    creates one.
 
     Raises:
         ConfigError: files of a CA are there already and unusable.
@@ -150,7 +150,7 @@ def enrol_with_secret(files: TlsFiles, secret_file: Path, now: datetime.datetime
 
 
 def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> Issued:
-    """Derives the CA that all founding nodes derive.
+    """Derives the cluster's CA from the bootstrap secret; all founding nodes get the same one.
 
     Raises:
         ConfigError: the secret is missing, unusable, or not that of the CA that is there already.
@@ -167,7 +167,10 @@ def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime)
 
 
 def is_ca_of_secret(ca_file: Path, secret_file: Path, now: datetime.datetime) -> bool:
-    """Returns whether a file has the CA that follows from a secret. Raises ConfigError."""
+    """Returns whether `ca_file` contains the CA that is derived from the bootstrap secret.
+
+    Raises ConfigError.
+    """
     derived = authority_of_secret(read_bootstrap_secret(secret_file), now)
     subject = x509.load_pem_x509_certificate(derived.certificate_pem).subject
     return any(one.subject == subject for one in read_certificates(ca_file, "ca_file"))
@@ -191,8 +194,11 @@ def _issue(files: TlsFiles, authority: Issued, now: datetime.datetime) -> None:
 
 
 def renewal_is_due(files: TlsFiles, now: datetime.datetime) -> bool:
-    """Whether the certificate is in its last third or not valid now, and this node can sign a
-    better one. Raises ConfigError."""
+    """Returns whether the certificate is in the last third of its lifetime or invalid, and this
+    node can sign a better one.
+
+    Raises ConfigError.
+    """
     if files.ca_key is None or not files.ca_key.exists():
         return False
     certificate = read_certificates(files.certificate, "certificate_file")[0]

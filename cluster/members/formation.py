@@ -133,7 +133,7 @@ class Formation:
             self._write_marker()  # a crash may have come between the two
 
     def describe(self) -> peer_pb2.IdentifyResponse:
-        """What this node answers to Identify."""
+        """Builds this node's response to the Identify call: its name, replica id and cluster."""
         formed = self.identity.formed
         return peer_pb2.IdentifyResponse(
             node=self.identity.node,
@@ -148,13 +148,18 @@ class Formation:
         )
 
     def called_from(self, member_address: str) -> None:
-        """Remembers a calling member's address, as one more place to ask for the cluster."""
+        """Remembers the address of a member that called this node, as another contact for finding
+        the cluster.
+        """
         caller = PeerAddress("", member_address)
         if member_address and caller not in (*self._callers, *self.places()):
             self._callers = [*self._callers, caller][-_CALLERS_MAX:]
 
     async def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
-        """Whether the replica that asks has this node's bootstrap secret. Raises Unavailable."""
+        """Returns whether the replica that asks has this node's bootstrap secret.
+
+        Raises Unavailable.
+        """
         if not request.secret_proof:
             return False
         secret = await self._read_secret.run(STALLED_S)
@@ -172,7 +177,7 @@ class Formation:
             return b""
 
     async def run(self) -> NodeIdentity:
-        """Returns once this node belongs to a cluster; waits for the other members for ever."""
+        """Founds, joins or rejoins a cluster; waits for the other members without a timeout."""
         while not self.identity.formed:
             if self._plan.bootstrap:
                 await self._begin({self.identity.node: self.describe()})
@@ -557,7 +562,7 @@ def _proof(secret: bytes, replica_id: str) -> bytes:
 
 
 def voter(node: str, replica_id: str, peer_address: str) -> log_pb2.Replica:
-    """A full member: votes, stores packs, may lead."""
+    """Builds the configuration record of a full member, which votes and may lead."""
     return log_pb2.Replica(
         replica_id=replica_id,
         node=node,
@@ -571,7 +576,8 @@ def voter(node: str, replica_id: str, peer_address: str) -> log_pb2.Replica:
 def remove_node(
     configuration: log_pb2.Configuration, node: str, keep: str
 ) -> log_pb2.Configuration | None:
-    """The configuration without one replica of `node` other than `keep`; None when there is none.
+    """Returns the configuration without one of `node`'s replicas other than `keep`; None if it has
+    no such replica.
 
     One replica at a time, because a group changes by one replica at a time.
     """

@@ -1,4 +1,7 @@
-"""Decides whether two logs of one Raft group have the same history. Pure.
+"""Compares two logs of one Raft group, to find out whether one continues the other or they have
+diverged.
+
+Pure.
 
 Raft takes two entries with one index and term for the same entry. Machines that were restored from
 snapshots break that: they elect again, and fill the same indexes, perhaps in the same terms. An
@@ -15,7 +18,7 @@ from typing import NamedTuple
 
 
 class Mark(NamedTuple):
-    """What identifies the log entry at an index."""
+    """Identifies the log entry at an index by its term and timestamp."""
 
     term: int | None  # None: unknown
     time_ms: int
@@ -23,18 +26,22 @@ class Mark(NamedTuple):
     is_exact: bool = True  # otherwise the time is the log time there, which may be later
 
     def contradicts(self, other: Mark) -> bool:
+        """Returns whether the two are certainly different entries, by their terms or timestamps."""
         if None not in (self.term, other.term) and self.term != other.term:
             return True
         return self.is_exact and other.is_exact and self.time_ms != other.time_ms
 
     def confirms(self, other: Mark) -> bool:
+        """Returns whether the two are known to be the same entry: equal timestamps, and no
+        contradiction.
+        """
         are_dated = self.time_ms > 0 or (self.is_exact and other.is_exact)
         return are_dated and self.time_ms == other.time_ms and not self.contradicts(other)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trail:
-    """The marks of the entries that a disk or the archive still has of one group's log."""
+    """A summary of one group's log on a disk or in the archive: each entry's term and timestamp."""
 
     marks: Mapping[int, Mark]  # by index
     certain_index: int  # the entries up to here are known to be committed
@@ -52,14 +59,17 @@ class Trail:
         return max((mark.time_ms for mark in self.marks.values()), default=0)
 
     def before(self, index: int) -> Trail:
+        """Returns the summary without the entries from `index` on."""
         marks = {at: mark for at, mark in self.marks.items() if at < index}
         return Trail(marks, min(self.certain_index, index - 1))
 
     def has_changes_from(self, index: int) -> bool:
+        """Returns whether any entry from `index` on is more than a no-op."""
         return any(mark.is_change for at, mark in self.marks.items() if at >= index)
 
     def is_behind(self, other: Trail) -> bool:
-        """Returns whether a log of the same history is newer (Raft 5.4.1) by more than no-ops.
+        """Returns whether `other`, which has not diverged from this log, is newer (Raft 5.4.1) by
+        more than no-ops.
 
         Nodes that restart in a loop keep electing, so their logs end with different no-ops.
         """
@@ -78,7 +88,10 @@ class Trail:
 
 
 class Relation(enum.StrEnum):
-    """How two logs relate. The values appear in the output of `cluster recover -o json`."""
+    """The outcome of comparing two logs: whether one continues the other, or they have diverged.
+
+    The values appear in the output of `cluster recover -o json`.
+    """
 
     SAME = "same"  # one continues the other, except for uncommitted no-ops
     REPLACED = "replaced"  # a later leader replaced changes that were not known to be committed
@@ -88,7 +101,7 @@ class Relation(enum.StrEnum):
 
 
 class Comparison(NamedTuple):
-    """The relation of two logs, and where they part."""
+    """The outcome of comparing two logs, and the index at which they diverge."""
 
     relation: Relation
     log_index: int = 0  # of the first entry that is known to differ

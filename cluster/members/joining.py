@@ -2,7 +2,7 @@
 
 Owns what the newcomer does before it has an identity: its key stays on its disk, and it trusts only
 the token's CA. It may die at any step and start again: the token is used by this replica and this
-key, so asking again is the same use. Must not know how members decide (`admission.py`).
+key, so asking again is the same use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""When a voter is too far behind to be counted on for a majority."""
+"""Decides when a voter lags too much to be relied on for a majority."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ LAG_MS_MAX = 10_000
 
 
 def is_lagging(lag_ms: int, match_index: int, commit_index: int) -> bool:
-    """Whether a replica has been late for long, and its log lacks committed entries.
+    """Returns whether a replica has lagged for a long time, and its log lacks committed entries.
 
     A replica that only applies late still acknowledges new entries.
     """

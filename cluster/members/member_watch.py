@@ -1,5 +1,8 @@
-"""Asks each member for its status every few seconds, which measures round trips, this node's
-lag, and the progress of others. Must not assess the figures."""
+"""Polls each member's status every few seconds, to measure round trips, this node's lag, and the
+others' progress.
+
+It only measures; other modules assess the figures.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +33,17 @@ _FRESH_S = 3 * INTERVAL_S
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemberAnswer:
-    """A member's last status, and the least of its recent round trips."""
+    """A member's last status, and the minimum of its recent round-trip times."""
 
     status: core_pb2.CoreStatus
     round_trip_s: float
     asked_at: float  # by the monotonic clock; the status is no older
 
     def is_fresh(self, now: float) -> bool:
-        """Whether the status is recent enough for a decision. A failing call takes longer."""
+        """Returns whether the status is recent enough for a decision.
+
+        A failing call takes longer.
+        """
         return now <= self.asked_at + _FRESH_S + 2 * self.round_trip_s
 
 
@@ -86,7 +92,7 @@ class MemberWatch:
         return {node for node, misses in self._misses.items() if misses >= _MISSES_MIN}
 
     def note_connected(self, node: str) -> None:
-        """Forgets the calls that failed before Raft connected to a member, as at its start."""
+        """Resets a member's count of failed polls when Raft connects to it, as at its start."""
         del self._misses[node]
 
     def fresh_conditions(self) -> dict[str, core_pb2.CoreCondition]:
@@ -115,7 +121,7 @@ class MemberWatch:
                 commits.append((group.commit_index, self._monotonic()))
 
     def advanced_at(self, node: str, group: int) -> float:
-        """Returns when a member last reported that it was catching up with progress."""
+        """Returns when a member that is catching up last reported progress."""
         return self._advanced_at.get((node, group), -math.inf)
 
     def note_progress(self, status: core_pb2.CoreStatus) -> None:

@@ -2,7 +2,7 @@
 
 Every step changes one replica or hands the leadership over, so that a leader killed between two of
 them leaves a configuration that is valid by itself; the next leader begins here again. Owns that
-order. Must not know how steps are carried out, nor where the desired members come from.
+order.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def majority_of(voters: int) -> int:
 
 
 def replica_of(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2.Replica | None:
-    """The replica with this id, if the configuration has it."""
+    """Returns the replica with this id, if the configuration has it."""
     return next((r for r in configuration.replicas if r.replica_id == replica_id), None)
 
 
@@ -71,7 +71,9 @@ def expects(configuration: log_pb2.Configuration, node: str) -> bool:
 
 
 def is_done(change: ChangeRow, configuration: log_pb2.Configuration) -> bool:
-    """Whether a group with this committed configuration has nothing left to do for the change."""
+    """Returns whether a group with this committed configuration has nothing left to do for the
+    change.
+    """
     replica = replica_of(configuration, change.replica_id)
     if change.cancelling or change.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
         return replica is None
@@ -90,7 +92,8 @@ def next_step(
     others_done: bool,
     caught_up: frozenset[str],
 ) -> Step | None:
-    """What the leader `me` of a group does next; None when everything is as it should be.
+    """Returns the next step that the leader `me` takes toward the desired membership; None if it is
+    reached.
 
     Args:
         others_done: every other group has finished the running change. The directory is the last

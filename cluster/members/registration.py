@@ -1,6 +1,4 @@
-"""Becoming a member: waiting until this node belongs to a cluster, and the command that tells the
-directory where it can be reached.
-"""
+"""Waits until this node belongs to a cluster, and builds the command that registers it."""
 
 from __future__ import annotations
 
@@ -47,7 +45,7 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
 
 
 def first_wait(identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool) -> Wait:
-    """Returns the wait with which a node registers when it starts."""
+    """Returns why, if at all, a starting node keeps the cluster's feature level from rising."""
     founders = identity.founding.replicas if identity.founding else ()
     is_founder = any(one.replica_id == identity.replica_id for one in founders)
     if is_founder and not any(group.term for group in boot.groups):

@@ -31,7 +31,9 @@ _FIRST_INTERVAL_S = 0.1  # until a new disk has heard a member
 
 
 def strictest(all_safeguards: Collection[Safeguards]) -> Safeguards:
-    """Returns the safeguards that hide and keep whatever any of these does."""
+    """Combines several nodes' settings for hidden refs and retention, taking the strictest value of
+    each.
+    """
     return Safeguards(
         hidden_refs=sorted({prefix for one in all_safeguards for prefix in one.hidden_refs}),
         never_sweeps=any(one.never_sweeps for one in all_safeguards),
@@ -44,7 +46,7 @@ def strictest(all_safeguards: Collection[Safeguards]) -> Safeguards:
 
 
 def config_values(safeguards: Safeguards) -> dict[str, object]:
-    """Returns the safeguards as values of the configuration, by key."""
+    """Returns the settings for hidden refs and retention as configuration values, by key."""
     history_s = safeguards.history_retention_s
     return {
         "git.hidden_refs": tuple(safeguards.hidden_refs),
@@ -58,7 +60,10 @@ def config_values(safeguards: Safeguards) -> dict[str, object]:
 
 
 def read_safeguards(data_dir: Path) -> MemberSafeguards | None:
-    """Returns what the core has saved, or None. A damaged file reads as incomplete. Blocks."""
+    """Returns the members' settings for hidden refs and retention as last saved, or None.
+
+    A damaged file reads as incomplete. Blocks.
+    """
     try:
         text = (data_dir / FILE_NAME).read_text()
         return json_format.Parse(text, MemberSafeguards(), ignore_unknown_fields=True)
@@ -69,7 +74,11 @@ def read_safeguards(data_dir: Path) -> MemberSafeguards | None:
 
 
 class SafeguardWatch:
-    """Keeps the other members' safeguards, in memory and on disk. Runs in the core's event loop."""
+    """Tracks the other members' settings for hidden refs and retention (safeguards), in memory and
+    on disk.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(self, data_dir: Path, node: str, own: Safeguards, *, is_new_disk: bool) -> None:
         """Reads the file. Call it before Raft starts, because it marks a new disk as incomplete."""
@@ -82,12 +91,17 @@ class SafeguardWatch:
             self._save(self.known)
 
     def in_force(self) -> Safeguards:
-        """Returns the strictest safeguards. Nothing is swept while they are incomplete."""
+        """Returns the effective settings: the strictest of all members.
+
+        Nothing is swept while they are incomplete.
+        """
         unheard = Safeguards(never_sweeps=self.known.incomplete)
         return strictest([self._own, unheard, *self.known.members.values()])
 
     def describe(self, status: CoreStatus) -> None:
-        """Adds the safeguards of this node and of the members that it knows."""
+        """Adds this node's and the known members' settings for hidden refs and retention to a
+        status.
+        """
         status.safeguards.CopyFrom(self.known)
         status.safeguards.members[self._node].CopyFrom(self._own)
 
@@ -97,7 +111,7 @@ class SafeguardWatch:
         ask: Callable[[], Awaitable[Collection[CoreStatus]]],
         last_answers: Callable[[], Collection[CoreStatus]],
     ) -> None:
-        """Follows the members until it is cancelled.
+        """Polls the members' settings until it is cancelled.
 
         Args:
             others: returns the other members; None while this node's log does not show it as one.
@@ -110,7 +124,7 @@ class SafeguardWatch:
             await next_tick(_FIRST_INTERVAL_S if self.known.incomplete else _INTERVAL_S)
 
     async def hear(self, others: Collection[str], statuses: Collection[CoreStatus]) -> None:
-        """Takes the safeguards of the other members from their statuses, and saves them."""
+        """Updates the other members' settings from their statuses, and saves them."""
         answers = {status.node: status.safeguards.members for status in statuses}
         # A member's own word counts most, and hearsay only for one that this node has never heard.
         found = {name: one for members in answers.values() for name, one in members.items()}

@@ -1,4 +1,7 @@
-"""Measures how long this node's edge and apply thread have stood still. Must not assess that."""
+"""Measures how long this node's edge process and apply thread have been stalled.
+
+It only measures; fitness.py assesses the figures.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ _TICK_MS = 500
 
 
 class StallWatch:
-    """Counts ticks instead of reading a clock, so that a pause of the whole machine is no stall.
+    """Measures for how long the edge process has been silent, and apply has made no progress.
+
+    It counts ticks instead of reading a clock, so that a pause of the whole machine is no stall.
 
     Runs in the core's event loop.
     """
@@ -32,7 +37,10 @@ class StallWatch:
         self.edge_silent_ms = 0
 
     def tick(self, groups: Iterable[GroupStatus]) -> None:
-        """Counts one interval. Entries that the log lacks, as during a copy, do not count."""
+        """Adds one interval to the stall times.
+
+        Entries that the log lacks, as during a copy, do not count.
+        """
         self.edge_silent_ms += _TICK_MS
 
         is_waiting = False
