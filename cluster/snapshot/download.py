@@ -2,7 +2,7 @@
 
 Everything is resumed: the database by its digest and offset, packs by digest, after a restart of
 either side too. The snapshot is pulled more slowly than the network would allow, so that neither
-clients nor Raft notice. Must not know how it is installed.
+clients nor Raft notice.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ class Downloaded(NamedTuple):
 
 
 class SnapshotDownload:
-    """Brings snapshots onto this disk, one of each group at a time. Runs in the core's loop."""
+    """Downloads snapshots to this disk, at most one per group at a time.
+
+    Runs in the core's loop.
+    """
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Fetches and installs a snapshot when this replica needs entries that the leader has dropped.
 
 Owns the order: database, packs, then the switch, then the report to the leader (which the engine
-sends). Must not know how files are downloaded (download.py), staged (staging.py) or sent.
+sends).
 
 A group switches in this order, so that no other work interferes:
 
@@ -136,7 +136,7 @@ class SnapshotReceiver(SnapshotDownload):
             self._loop.call_soon_threadsafe(self._start, group, offer)
 
     def active(self, group: int) -> bool:
-        """Whether a snapshot of the group is on its way."""
+        """Returns whether a snapshot of the group is on its way."""
         return group in self._running
 
     def lasting_error(self, group: int) -> str:

@@ -91,7 +91,7 @@ class SnapshotSource:
         return min((copy.manifest.index for copy in self._copies[group]), default=None)
 
     def pinned_files(self, group: int) -> frozenset[bytes]:
-        """The packs and LFS files that pullers still fetch: not to be evicted."""
+        """Returns the packs and LFS files of snapshots being sent, which must not be evicted."""
         self._expire(group)
         return frozenset().union(*(copy.files for copy in self._copies[group]))
 

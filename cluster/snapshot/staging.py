@@ -9,11 +9,11 @@
 Packs are staged in quarantine like any others, and are found there after a restart.
 
 The order of the switch: SWITCH, packs into their repositories, the state file as the next
-generation (generations.py), then the journal restarts after the snapshot (the engine does),
-then the folder is removed. A crash before the new generation is in force leaves the old state and
-the old log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves
-the new state and a log that may not reach it; `finish_interrupted` restarts the log, before the
-engine looks at it. Blocking code; must not know of the network, nor of the engine.
+generation (generations.py), then the journal restarts after the snapshot (the engine does), then
+the folder is removed. A crash before the new generation is in force leaves the old state and the
+old log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves the
+new state and a log that may not reach it; `finish_interrupted` restarts the log, before the engine
+looks at it. Blocking code.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class StagedSnapshot:
                 file.write(chunk)
 
     def verify(self) -> None:
-        """Checks what came against the manifest, and makes it durable.
+        """Verifies the downloaded database against the manifest's size and digest, and syncs it.
 
         Raises CorruptPack when it is something else; nothing is kept of it then. InvalidArgument:
         it is a state of a newer format.
@@ -206,7 +206,9 @@ class StagedSnapshot:
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error
 
     def put_into_force(self, lost: Container[bytes] = ()) -> None:
-        """Moves the packs into their repositories and installs the database as the next generation.
+        """Activates the snapshot: moves its packs into their repositories, and installs its
+        database as the next generation.
+
         Nothing is applied meanwhile, and the store of the generation before is closed. `lost`:
         packs that no node has.
 
@@ -232,7 +234,9 @@ class StagedSnapshot:
             place_packs(self._layout, repositories(connection))
 
     def discard(self) -> None:
-        """Removes everything that is staged here; packs stay in quarantine for their time."""
+        """Deletes the staged files; the snapshot's packs stay in quarantine until the sweep removes
+        them.
+        """
         failpoint("snapshot.discard.before_remove")
         _remove(self._layout)
 
