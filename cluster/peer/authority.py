@@ -1,8 +1,7 @@
 """Loads or derives the key of the cluster's CA, and signs for joining nodes and client listeners.
 
 Owns reading the key, deriving a CA from the secret that founding nodes share, signing what a
-joining node asks for, and certificates for listeners of clients. Must not know which callers may
-get a certificate.
+joining node asks for, and certificates for listeners of clients.
 
 A certificate for clients names no node, so it opens no peer port (`certificates.node_of_names`).
 """
@@ -54,7 +53,7 @@ class BootstrapSecret:
 
 
 def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
-    """The CA whose key `ca_key_file` holds; its certificate is in `ca_file`.
+    """Returns the CA whose key `ca_key_file` holds; its certificate is in `ca_file`.
 
     Raises:
         ConfigError: a file is missing, unusable or open to others, or they do not fit.
@@ -83,13 +82,13 @@ def fingerprint(ca_pem: bytes) -> str:
 
 
 def make_bootstrap_secret() -> bytes:
-    """The content of a fresh bootstrap secret file."""
+    """Returns the content of a fresh bootstrap secret file."""
     encoded = base64.urlsafe_b64encode(secrets.token_bytes(_SECRET_BYTES)).rstrip(b"=")
     return _SECRET_PREFIX + encoded + b"\n"
 
 
 def read_bootstrap_secret(path: Path) -> BootstrapSecret:
-    """The secret in a file that `make_bootstrap_secret` made.
+    """Returns the secret in a file that `make_bootstrap_secret` made.
 
     Raises:
         ConfigError: missing, open to others, or not such a file. A password that a person chose is
@@ -111,7 +110,7 @@ def read_bootstrap_secret(path: Path) -> BootstrapSecret:
 
 
 def authority_of_secret(secret: BootstrapSecret, now: datetime.datetime) -> Issued:
-    """The CA that follows from a shared secret: one key on every node that has the secret.
+    """Derives the cluster's CA from a shared secret, so all nodes with it get the same key.
 
     The certificates that two nodes make differ in their dates; each verifies what the other signed,
     because name and key are the same.
@@ -133,7 +132,7 @@ def issue_listener_certificate(
     now: datetime.datetime,
     lifetime: datetime.timedelta = LISTENER_LIFETIME,
 ) -> Issued:
-    """A certificate for servers only, for host names and IP addresses.
+    """Returns a certificate for servers only, for host names and IP addresses.
 
     Raises ValueError when there is no host, or a host is neither a name nor an address, or is a
     node's name.

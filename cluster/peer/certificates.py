@@ -1,9 +1,8 @@
-"""Certificates of the nodes: what they contain, how they are made, and when a file is refused.
+"""Creates, loads and validates the nodes' X.509 certificates and their CA.
 
 The CA defines the cluster: the holder of a certificate that the CA signed belongs to it, as the
 node that the certificate names. The name is the DNS subject alternative name `<node>.node.quorepo`,
-exactly one per certificate; addresses and ports play no part. Owns PEM and X.509. Must not know
-gRPC, or the current members.
+exactly one per certificate; addresses and ports play no part. Owns PEM and X.509.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ _USES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
 def node_dns_name(node: str) -> str:
-    """The name in a node's certificate, which its callers verify."""
+    """Returns the name in a node's certificate, which its callers verify."""
     return node + _DOMAIN
 
 
@@ -118,15 +117,20 @@ def warning_period(lifetime: datetime.timedelta) -> datetime.timedelta:
 
 
 def make_authority(now: datetime.datetime) -> Issued:
-    """A new cluster CA: ECDSA P-256, ten years, signs nodes and no other CAs. `now` in UTC."""
+    """Returns a new cluster CA: ECDSA P-256, ten years, signs nodes and no other CAs.
+
+    `now` in UTC.
+    """
     return authority_of_key(ec.generate_private_key(ec.SECP256R1()), now, is_marked=True)
 
 
 def authority_of_key(
     key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
 ) -> Issued:
-    """The cluster CA that has this key, with or without SSH_DEFAULTS_MARK. Its name follows from
-    the key."""
+    """Creates the self-signed cluster CA for this key; `is_marked` adds SSH_DEFAULTS_MARK.
+
+    Its name follows from the key.
+    """
     fingerprint = hashlib.sha256(_public_bytes(key.public_key())).hexdigest()[:16]
     # The name is unique, so that a certificate of another cluster is recognised by its issuer.
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"quorepo cluster {fingerprint}")])
@@ -277,12 +281,12 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def certificate_pem(certificate: x509.Certificate) -> bytes:
-    """The certificate as a PEM file."""
+    """Returns the certificate as a PEM file."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
 def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """The key as a PEM file, to be stored with mode 0600."""
+    """Returns the key as a PEM file, to be stored with mode 0600."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -327,7 +331,8 @@ def as_file(content: bytes) -> Iterator[str]:
 def load_credentials(
     node: str, ca_file: Path, certificate_file: Path, key_file: Path, now: datetime.datetime
 ) -> Credentials:
-    """Reads and checks a node's files, so that a mistake is reported at the start and by its name.
+    """Reads and validates a node's TLS files, so that a mistake is reported at startup with the
+    file's name.
 
     `ca_file` may hold several CAs, for the time in which one is replaced. The node's certificate is
     signed by one of them directly.
@@ -393,7 +398,10 @@ def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
 
 
 def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
-    """The content of a file that is a secret. Raises ConfigError, too, when others may read it."""
+    """Reads a secret file, such as a private key.
+
+    Raises ConfigError, too, when others may read it.
+    """
     content = _read(path, key, section)
     if sys.platform == "win32":  # it has no modes
         return content
@@ -442,7 +450,7 @@ def _is_opened_by_volume(path: Path, status: os.stat_result) -> bool:
 def read_certificates(
     path: Path, key: str, section: str = "cluster.tls"
 ) -> Sequence[x509.Certificate]:
-    """All certificates of a file. Raises ConfigError."""
+    """Returns all certificates of a file. Raises ConfigError."""
     try:
         return x509.load_pem_x509_certificates(_read(path, key, section))
     except ValueError as error:

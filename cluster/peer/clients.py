@@ -1,6 +1,6 @@
 """The gRPC clients for calls to other nodes: channels, mutual TLS, and the mapping of errors.
 
-Owns the gRPC options of the peer API on both sides. Must not know what the calls are for.
+Owns the gRPC options of the peer API on both sides.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ BULK_KEEPALIVE = Keepalive(timeout_s=30.0)
 def open_channel(
     peer: PeerAddress, credentials: Credentials, keepalive: Keepalive, more: Sequence[Option] = ()
 ) -> aio.Channel:
-    """A channel that carries calls only if the certificate over there is `peer.node`'s.
+    """Opens a gRPC channel with mutual TLS that accepts only a certificate for `peer.node`.
 
     `more` options win over the usual ones.
     """
@@ -102,7 +102,7 @@ def _channel_options(keepalive: Keepalive) -> Options:
 
 
 def server_options(keepalive: Keepalive) -> Options:
-    """Options of the server that peers call."""
+    """Returns the gRPC options of the server that peers call."""
     return [
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -228,7 +228,10 @@ class PeerClients:
         self._outdated = set(self._channels.values())
 
     def stub(self, peer: PeerAddress, *, bulk: bool = False) -> peer_pb2_grpc.PeerAsyncStub:
-        """The peer API of `peer`. `bulk` takes a second connection, where files delay no call."""
+        """Returns the gRPC stub for `peer`.
+
+        `bulk` selects a second connection, so that file transfers delay no other call.
+        """
         key = (peer, bulk)
         route = self.route(peer)
         target = route or peer.address
@@ -323,7 +326,7 @@ class PeerClients:
             log.warning("peer refused", extra=fields(peer=str(peer), reason=problem))
 
     async def close(self) -> None:
-        """Closes all channels; calls under way end as cancelled."""
+        """Closes all channels, which cancels the calls in flight."""
         channels = [*self._channels.values(), *self._closing.values()]
         self._channels.clear()
         for channel in channels:

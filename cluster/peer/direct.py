@@ -3,7 +3,7 @@
 The stream identifies and authorizes the caller, and ends the connection. With its hello the
 receiver names a port and a token; a caller that gets through sends the token there and then its
 frames (frames.py), and any other caller sends them by the stream. Owns the sockets until TLS has
-verified both ends and the token is accepted. Must not know replicas or frames.
+verified both ends and the token is accepted.
 """
 
 from __future__ import annotations
@@ -100,7 +100,10 @@ class DirectConnections:
 
     @contextlib.contextmanager
     def expect(self, node: str) -> Iterator[Expected]:
-        """Lets `node` connect once within the context. The code that takes the socket closes it."""
+        """Accepts one connection from `node`, with a fresh token, during the `with` block.
+
+        The code that takes the socket closes it.
+        """
         expected = Expected(node)
         self._expected[expected.token] = expected
         try:

@@ -1,4 +1,6 @@
-"""How far each voter is from a majority, given the round trips that the nodes have measured."""
+"""Estimates each voter's commit latency as the leader, from the round trips that the nodes have
+measured.
+"""
 
 from __future__ import annotations
 

@@ -2,8 +2,7 @@
 
 Through gRPC a message changes threads three times at either end, and each time waits for the
 interpreter: a round of 16 proposals takes 2.6 ms that way and 2.1 ms this way. Owns the layout of
-frames in the stream, and what is not written yet. Must not know what frames mean, or which peer is
-connected.
+frames in the stream, and what is not written yet.
 
     frame    bytes that follow u32, RaftFrame
 """
@@ -80,7 +79,9 @@ class FrameWriter(_End):
         self._lock = threading.Lock()
 
     def send(self, frame: bytes) -> None:
-        """Sends a RaftFrame, or keeps it to be sent; it is lost if the connection is."""
+        """Sends a RaftFrame, or buffers it while the socket is full; it is lost if the connection
+        breaks.
+        """
         with self._lock:
             if self.done:
                 return

@@ -1,7 +1,7 @@
 """Receives one peer's Raft messages, from its gRPC stream or its direct connection.
 
 Ensures that nothing is delivered after the end: the Raft engine takes a lost connection for the
-loss of all that was on its way. Must not know which peers are allowed.
+loss of all that was on its way.
 """
 
 from __future__ import annotations
@@ -90,7 +90,9 @@ class Incoming:
             self._reader.cancel()
 
     def read_directly(self, arrived: asyncio.Future[ssl.SSLSocket]) -> None:
-        """Reads frames from the direct connection from now on; the stream only signals the end."""
+        """Switches to reading frames from the direct TLS connection; the gRPC stream then only
+        signals the end.
+        """
         if arrived.cancelled():
             return
         self._direct = FrameReader(arrived.result(), self._take_directly, self._lost_directly)

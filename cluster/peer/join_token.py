@@ -2,8 +2,7 @@
 
 Owns the text and what a token's certificate looks like. The peer port asks every caller for a
 certificate of the CA; a token holds a certificate that names no node, so TLS lets the newcomer in
-and every call but Join refuses it. Must not know whether a token was used already
-(`state/machine/join.py`).
+and every call but Join refuses it.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def token_digest(pem: bytes) -> bytes:
 def make_join_token(
     authority: Issued, now: datetime.datetime, lifetime: datetime.timedelta
 ) -> MintedToken:
-    """A token that TLS accepts for `lifetime` at most."""
+    """Creates a join token: a key and a client certificate that is valid for at most `lifetime`."""
     key = ec.generate_private_key(ec.SECP256R1())
     pem = sign_certificate(
         authority,

@@ -1,4 +1,7 @@
-"""Finds narrow links by how long the writes of copies wait. A round trip does not show them."""
+"""Detects low-bandwidth (narrow) links by how long the writes of file transfers block.
+
+A round trip does not show them.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class _Window:
 
 
 class NarrowLinks:
-    """Remembers the peers to which copies were slow. Times are on the monotonic clock."""
+    """Remembers the peers to which file transfers were slow. Times are on the monotonic clock."""
 
     def __init__(self) -> None:
         self._windows: dict[str, _Window] = {}
@@ -47,6 +50,6 @@ class NarrowLinks:
         self._windows[node] = _Window(ended)
 
     def bytes_per_s(self, node: str, now: float) -> int:
-        """Returns the recent rate to a peer if its link is narrow, and otherwise 0."""
+        """Returns the recent throughput to a peer if its link has low bandwidth; otherwise 0."""
         rate, until = self._found.get(node, (0, now))
         return rate if now < until else 0

@@ -157,7 +157,7 @@ class PeerServer:
         snapshots: SnapshotHandler | None = None,
         verify: VerifyHandler | None = None,
     ) -> None:
-        """Starts answering for Raft, packs and snapshots, once this node belongs to a cluster."""
+        """Enables the Raft, pack and snapshot calls, once this node belongs to a cluster."""
         self._service.roster = roster
         self._service.transport = transport
         self._service.packs = packs
@@ -244,7 +244,7 @@ def _as_coroutine_function(partial: Callable[..., Awaitable[Any]]) -> Any:
 
 
 def caller_of(context: Context) -> str | None:
-    """The node that the caller's certificate names; TLS has verified the certificate."""
+    """Returns the node that the caller's certificate names; TLS has verified the certificate."""
     return node_of_names(_names_of(context))
 
 

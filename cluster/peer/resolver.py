@@ -90,7 +90,10 @@ class Resolver:
         return self._names[host].failure if host in self._names else ""
 
     def is_stalled(self, hosts: Iterable[str]) -> bool:
-        """Whether the lookups of all these hosts hang or time out. IP addresses do not count."""
+        """Returns whether the lookups of all these hosts hang or time out.
+
+        IP addresses do not count.
+        """
         names = [self._names[host] for host in hosts if host in self._names]
         overdue = time.monotonic() - STALLED_S
         return bool(names) and all(

@@ -2,8 +2,7 @@
 
 Every caller with a certificate of the cluster is heard, whether or not a configuration has it yet
 (Ongaro's dissertation, 4.1: configuration decides which replicas count). The exception is a replica
-that was removed: its disk may hold votes and acknowledgements that no longer count. Owns that rule;
-must not know certificates or connections.
+that was removed: its disk may hold votes and acknowledgements that no longer count. Owns that rule.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from quorepo.storage.empty_disk_advice import advice_to_empty
 
 
 def node_of_replica(replica_id: str) -> str:
-    """The node's name in `<node>@<disk id>`; empty when it is no replica id."""
+    """Returns the node's name in `<node>@<disk id>`; empty when it is no replica id."""
     node, at, disk = replica_id.partition("@")
     return node if at and disk else ""
 
@@ -32,7 +31,7 @@ class Roster:
         self._configurations = configurations
 
     def replica_problem(self, replica_id: str) -> str:
-        """Why a replica must not take part in Raft; empty when it may."""
+        """Returns an error message if the replica was removed from the cluster; otherwise ""."""
         configurations = list(self._configurations())
         if replica_id in _members(configurations) or replica_id not in _removed(configurations):
             return ""
@@ -42,7 +41,9 @@ class Roster:
         )
 
     def node_problem(self, node: str) -> str:
-        """Why a node must not be given anything that is stored here; empty when it may."""
+        """Returns an error message if the node was removed, and so must not be sent any data;
+        otherwise "".
+        """
         configurations = list(self._configurations())
         known = {node_of_replica(replica_id) for replica_id in _members(configurations)}
         removed = {node_of_replica(replica_id) for replica_id in _removed(configurations)}

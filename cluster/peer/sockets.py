@@ -15,8 +15,9 @@ _NO_SUCH_FAMILY = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
 def host_to_bind(host: str) -> str | None:
-    """The host as `getaddrinfo` and asyncio's servers take it; None: all addresses of all
-    families."""
+    """Converts a listen host for `getaddrinfo` and asyncio: `::` becomes None, which means all
+    addresses of all families.
+    """
     return None if host == "::" else host
 
 

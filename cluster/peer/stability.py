@@ -1,4 +1,4 @@
-"""Detects a link that keeps breaking, and limits what it logs. Must not know how links work."""
+"""Detects a link that keeps breaking, and limits what it logs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ class LinkStability:
 
     @property
     def is_unstable(self) -> bool:
-        """Whether the link kept breaking, and has not been calm for `WINDOW_S` since."""
+        """Whether the link is flapping: it broke repeatedly, and has not been stable for `WINDOW_S`
+        since.
+        """
         return time.monotonic() < self._unstable_until
 
     def log(
