@@ -2,7 +2,7 @@
 
 Each start adds a nonce, durably, before the node says anything. Peers remember the last start that
 they heard of (`peer/known_disks.py`): a disk that was restored from a copy, or runs twice, has
-another history, or an older history. Owns the file; must not know how records are compared.
+another history, or an older history. Owns the file.
 """
 
 from __future__ import annotations
@@ -37,13 +37,14 @@ class Boot:
     former: tuple[bytes, ...] = ()
 
     def message(self) -> peer_pb2.BootRecord:
-        """Returns this start as a BootRecord for peers, without the fields on the disk's data."""
+        """Returns this startup as a BootRecord for peers, without the groups' terms and indexes."""
         return peer_pb2.BootRecord(counter=self.counter, nonce=self.nonce, former=self.former)
 
 
 def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
-    """Records one more start of this disk; durable on return. With `new` it counts as the first
-    start, even if the file survived when the disk was emptied.
+    """Durably records a new startup on this disk, with the next counter and a random nonce.
+
+    With `new` it counts as the first start, even if the file survived when the disk was emptied.
 
     A process that dies before that leaves the record of the previous start. A process that dies
     after it leaves a start that no peer heard of. The next start names both.

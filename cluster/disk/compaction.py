@@ -113,7 +113,7 @@ class Compactor:
             pass
 
     async def cut_before(self, group: int, index: int) -> None:
-        """Drops the entries before an index, however short the log is. Pinned entries stay."""
+        """Compacts a group's log up to `index`, however short the log is. Pinned entries stay."""
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         if extent.first_index < index:
             archive_pin = self._archive_pin(group, extent) if self._archive_pin else None
@@ -124,7 +124,9 @@ class Compactor:
             await self._cut(group, extent, archive_pin, index)
 
     async def settled_index(self, group: int) -> int:
-        """Returns an index before which no restart, snapshot or backup needs the state."""
+        """Returns a log index such that no restart, snapshot or backup needs the state from before
+        it.
+        """
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         archived = self._archive_pin(group, extent) if self._archive_pin else None
         async with self._locks[group]:
@@ -145,7 +147,9 @@ class Compactor:
                 await self.cut_before(long_group, first_index)
 
     def member_pin(self, extent: LogExtent, drop_before: int = 0) -> int | None:
-        """Returns the oldest entry to keep for members that are behind, if the limits allow it."""
+        """Returns the oldest log index to retain for lagging members; None if none is needed or the
+        log exceeds its limits.
+        """
         if not extent.needed_index or self._exceeded_limit(extent):
             return None
         return max(extent.needed_index, extent.first_index, drop_before)

@@ -1,7 +1,7 @@
 """Checks that the disk takes writes, and how fast. A hung disk still reports free space.
 
 A write that hangs blocks the Raft thread, which then can't say so. So this module writes and syncs
-a block of its own every few seconds, on a thread that may block. Must not know its callers.
+a block of its own every few seconds, on a thread that may block.
 """
 
 from __future__ import annotations
@@ -61,11 +61,13 @@ class DiskProbe:
         self._quick: tuple[float, float] | None = None  # of the first and last quick one in a row
 
     def stalled_s(self) -> float:
-        """For how long a write has been waiting for the disk; 0 where none is overdue."""
+        """Returns for how long an overdue write has been waiting for the disk; 0 if none is."""
         return self._waited_s if self._waited_s >= _OVERDUE_S else 0.0
 
     def describe(self, condition: core_pb2.CoreCondition) -> None:
-        """Adds the disk's timings to a status, except for delays that large files explain."""
+        """Adds the disk's fsync latencies to a status, leaving out delays caused by writing large
+        files.
+        """
         condition.quick_syncs.SetInParent()
         if self._quick is not None:
             condition.quick_syncs.first_age_ms = self._age_ms(self._quick[0])

@@ -1,5 +1,5 @@
-"""Watches this node's disk: reports its free space, and allocates the spare space again once
-there is enough.
+"""Monitors free disk space, and reallocates the preallocated emergency space (the spare) once there
+is enough.
 
 Work is refused where it begins: the engine (proposals, entries), the pack exchange, snapshots, the
 edge's uploads; all of them ask the same `DiskReserve`.
@@ -27,7 +27,7 @@ _SPARE_INTERVAL_S = 5.0
 
 
 class DiskWatch:
-    """Reports free disk space, and renews the spare.
+    """Reports free disk space, and reallocates the emergency space after it was released.
 
     Runs in the core's event loop.
     """
@@ -54,7 +54,7 @@ class DiskWatch:
             await next_tick(_POLL_INTERVAL_S)
 
     async def check(self) -> None:
-        """Publishes free space and renews the spare."""
+        """Publishes the free disk space, and reallocates the emergency space if it is missing."""
         low, full = self._space.low(), self._space.full()
         free_inodes = self._space.free_inodes()
         self._metrics.disk_free_bytes.set(self._space.free_bytes())

@@ -49,12 +49,13 @@ class NodeIdentity:
 
     @classmethod
     def new(cls, node: str) -> NodeIdentity:
-        """A new replica that belongs to no cluster; the caller saves it."""
+        """Returns a new replica that belongs to no cluster; the caller saves it."""
         return cls(node, f"{node}@{secrets.token_hex(4)}", _NOT_STARTED)
 
     @classmethod
     def open(cls, data_dir: Path, node: str, *, start: bool = True) -> NodeIdentity:
-        """Reads the identity, or makes one for an empty directory; each start is put on record.
+        """Reads `node.json`, or creates it in an empty directory, and records this startup.
+
         Without `start` the directory is only looked at: nothing is written.
 
         Raises FatalError (EXIT_CONFIG) when the directory is another node's, newer or unreadable.
@@ -123,7 +124,7 @@ class NodeIdentity:
         return dataclasses.replace(self, boot=begin_boot(data_dir, self.replica_id, new=new))
 
     def joined(self, cluster_id: str, founding: log_pb2.Configuration) -> NodeIdentity:
-        """This identity as a member of a cluster; the caller saves it."""
+        """Returns this identity as a member of a cluster; the caller saves it."""
         return dataclasses.replace(self, cluster_id=cluster_id, founding=founding)
 
     def save(self, data_dir: Path) -> None:
@@ -148,7 +149,9 @@ def stored_node_name(data_dir: Path) -> str:
 
 
 def restored_voters(data_dir: Path) -> int:
-    """The voters of the cluster that this directory was restored from; 0 if it was not."""
+    """Returns how many voters the cluster had that this directory was restored from; 0 if it was
+    not restored.
+    """
     try:
         return int(json.loads((data_dir / RESTORED).read_bytes())["report"].get("voters", 1))
     except OSError, ValueError, KeyError:  # only advice depends on it

@@ -1,7 +1,7 @@
-"""Opens what a node has on its disk, in the order in which a crash is repaired.
+"""Opens a node's data directory at startup, and runs the steps of crash recovery in order.
 
 Owns the order: remove leftovers, open the states, restore packs that came in entries, count the
-packs, finish an interrupted switch to a snapshot. Must not know what is done with it afterwards.
+packs, finish an interrupted switch to a snapshot.
 """
 
 from __future__ import annotations

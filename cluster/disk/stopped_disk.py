@@ -48,7 +48,9 @@ def kept_stopped(data_dir: Path) -> Iterator[None]:
 
 
 def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> None:
-    """Copies the journal and the states, so that `target` can be opened as a start opens a disk."""
+    """Copies the journal and the state files to `target`, which can then be opened like a data
+    directory at startup.
+    """
     journal = data_dir / "journal"
     paths = list(journal.iterdir()) if journal.exists() else []  # `glob` hides a PermissionError
     for group in groups:
@@ -83,7 +85,7 @@ class StoppedDisk:
             self._lacks_entries("the journal cannot be read", error)
 
     def state(self, group: int) -> sqlite3.Connection | None:
-        """A copy of the group's state after its last entry; None if the disk has no such state.
+        """Returns a copy of the group's state after its last entry; None if there is none.
 
         Raises FatalError, sqlite3.Error, OSError.
         """
@@ -127,7 +129,10 @@ class StoppedDisk:
         return True
 
     def inline_pack(self, digest: bytes) -> tuple[bytes, bytes] | None:
-        """A pack and its index from the journal. After a power cut, their files may be torn."""
+        """Returns a pack and its index from the journal.
+
+        After a power cut, their files may be torn.
+        """
         if digest not in self._inline:
             return None
         group, index = self._inline[digest]

@@ -1,9 +1,8 @@
 """How much this node stores: repositories, packs, LFS files, and the files of its states.
 
 The sizes come from the states, because the folders may have a million files. Only retired packs are
-counted on the disk, a part in each interval, because no state knows which the sweep has deleted.
-A thread reads the sizes periodically, so that a scrape of the metrics costs nothing. Must not know
-how they are used.
+counted on the disk, a part in each interval, because no state knows which the sweep has deleted. A
+thread reads the sizes periodically, so that a scrape of the metrics costs nothing.
 """
 
 from __future__ import annotations

@@ -27,8 +27,12 @@ from quorepo.storage.errors import DamagedState, FatalError
 
 
 def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> None:
-    """Raises FatalError (EXIT_CONFIG) if the disk is another node's, has a newer format or level,
-    or has a level that this program cannot hold or that others hold too low for it."""
+    """Raises FatalError (EXIT_CONFIG) if the data directory belongs to another node, or has an
+    incompatible format or feature level.
+
+    That is a newer format or level, or a level that this program cannot hold or that others hold
+    too low for it.
+    """
     with _ignoring_damage():
         identity = NodeIdentity.open(data_dir, node, start=False)
         if identity.formed:
