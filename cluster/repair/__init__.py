@@ -1,1 +1,3 @@
-"""Finds damage in the state of a replica, and replaces that state with a sound snapshot."""
+"""Detects corruption in a replica's SQLite state, and replaces that state with an intact snapshot
+from a peer.
+"""

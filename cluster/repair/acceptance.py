@@ -1,4 +1,5 @@
-"""Turns a stopped node's damaged states into ones that it can run on: the operator's last resort.
+"""Salvages a stopped node's damaged states, with the operator's consent to the losses, as a last
+resort.
 
     draft     copies the readable rows, makes them consistent, and tries the rest of the journal
     (the operator sees what is lost, and confirms)
@@ -55,7 +56,9 @@ _ACCESS_TABLES = frozenset((
 
 
 class Outcome(NamedTuple):
-    """What a state has after the rest of its journal."""
+    """The last index, repositories and paths of a salvaged state, after replaying the rest of its
+    journal.
+    """
 
     last_index: int
     living: list[str]  # the ids of a storage group's repositories
@@ -64,7 +67,7 @@ class Outcome(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Draft:
-    """A state that can replace a group's damaged one."""
+    """A salvaged copy of a damaged state, with its losses and fixes, for the operator to accept."""
 
     layout: GroupLayout
     source: Path
@@ -82,14 +85,17 @@ class Draft:
 
     @property
     def loses_access_data(self) -> bool:
-        """Whether a revoked right may be back, or a restriction gone."""
+        """Whether access settings were lost, so that a revoked permission may be back or a
+        restriction gone.
+        """
         is_directory = self.layout.group == GROUP_DIRECTORY
         return is_directory and any(loss.table in _ACCESS_TABLES for loss in self.losses)
 
 
 @contextlib.contextmanager
 def drafted(data_dir: Path) -> Iterator[list[Draft]]:
-    """Yields a draft for each state that is not sound and confirmed; deletes the unused ones.
+    """Salvages each state that is damaged or unconfirmed into a draft, and deletes the unused
+    drafts after the block.
 
     Raises DamagedState if a state cannot be saved, and FailingEntry if the journal fails on a sound
     one; also FatalError, OSError, sqlite3.Error.
@@ -109,7 +115,9 @@ def drafted(data_dir: Path) -> Iterator[list[Draft]]:
 
 
 def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
-    """Installs drafts, whose rows the next start sums. Returns the folder with the former files.
+    """Installs the salvaged states; the next startup recomputes their checksums.
+
+    Returns the folder with the former files.
 
     Raises FatalError, OSError.
     """

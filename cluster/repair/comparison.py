@@ -31,7 +31,11 @@ _ASK_INTERVAL_S = 3.0  # between two requests for all totals
 
 
 class Comparisons:
-    """Confirms, disputes or condemns one group's state. Runs in the core's event loop."""
+    """Compares one group's state checksum with the peers', and marks the state as confirmed,
+    disputed or damaged.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(self, node: str, replica: Replica, peers: Peers, scrub: StateScrub) -> None:
         self._node = node
@@ -41,7 +45,9 @@ class Comparisons:
         self._ask_at = 0.0
 
     async def follow(self, heard: Sequence[Peer]) -> None:
-        """Compares with the totals in the peers' regular statuses, and asks again if in doubt."""
+        """Compares with the checksums in the peers' periodic statuses, and requests more detail if
+        in doubt.
+        """
         replica = self._replica
         found = self._compare(heard, self._totals_back_to(heard))
         is_newly_confirmed = found.is_confirmed and _awaits_confirmation(replica.store)
@@ -51,7 +57,11 @@ class Comparisons:
             await self.decide(await self._peers.ask(all_totals=True))
 
     async def decide(self, peers: Sequence[Peer]) -> list[str]:
-        """Acts on fresh reports with all totals. Returns the peers without a common index."""
+        """Confirms, disputes or marks the state as damaged, based on the peers' full lists of
+        recent checksums.
+
+        Returns the peers without a common index.
+        """
         replica = self._replica
         if replica.damage is not None or replica.is_recounting or replica.store.trust is None:
             replica.differs_from = []

@@ -1,4 +1,4 @@
-"""Fixes the contradictions between an accepted state's rows, so that apply cannot fail on them.
+"""Fixes inconsistencies between the rows of a salvaged state, so that apply cannot fail on them.
 
 Apply relies on rules that hold in every state that it has made, such as that no revision in the
 history is newer than its repository. Lost and wrong rows break them. Apply itself must not
@@ -54,7 +54,7 @@ _EPOCHS = ("prune_epoch", "epoch")
 
 
 class Change(NamedTuple):
-    """What a fix has done, and to how many rows."""
+    """Describes one fix to a salvaged state, and how many rows it changed."""
 
     what: str
     row_count: int
@@ -66,7 +66,10 @@ class Change(NamedTuple):
 
 
 def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) -> list[Change]:
-    """Fixes a state without sums, in the caller's transaction. Returns what it has changed.
+    """Fixes the inconsistent rows of a salvaged state that has no checksums yet, in the caller's
+    transaction.
+
+    Returns what it has changed.
 
     Raises DamagedState.
     """

@@ -1,4 +1,6 @@
-"""Stages a sound snapshot for a damaged state, whether or not Raft runs on this node."""
+"""Downloads a healthy peer's snapshot to replace a damaged state, whether or not Raft runs on this
+node.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,8 @@ async def stage_snapshot(
     sources: Sequence[Peer],
     index_min: int,
 ) -> str:
-    """Downloads the snapshot of one of the sound `sources`, and records that it may be installed.
+    """Downloads a snapshot from one of the healthy `sources`, and marks it for installation at the
+    next startup.
 
     Returns the last source's error if all fail, else an empty text.
     """

@@ -1,4 +1,6 @@
-"""Describes a draft's losses and fixes for the operator, with paths instead of repository ids."""
+"""Describes the losses and fixes of a salvaged state for the operator, with paths instead of
+repository ids.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Recreates an accepted state's lost rows of `packs` from the files in the repositories' folders.
+"""Recreates the `packs` rows that a salvaged state has lost, from the files in the repositories'
+folders.
 
 Only apply puts a pack there, so the file proves that the repository got it. LFS files have no such
 proof: they lie in one folder for all repositories, and anyone can push a pointer.
@@ -45,7 +46,8 @@ def recreate_pack_rows(
     losses: Sequence[Loss],
     unapplied: Iterable[Entry],
 ) -> list[Change]:
-    """Adds the rows of intact packs in the lost ranges, in the caller's transaction.
+    """Adds rows for the intact pack files whose keys lie in damaged ranges, in the caller's
+    transaction.
 
     The pack of an unapplied entry may get its row early. Apply then leaves that row as it is.
     """

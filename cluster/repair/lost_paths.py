@@ -1,4 +1,4 @@
-"""Gives a path in `lost-and-found/` to the repositories that an accepted directory has lost."""
+"""Assigns a path in `lost-and-found/` to each repository whose path a salvaged state has lost."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def add_spare_paths(
     groups: Mapping[str, int],
     named: Collection[str],
 ) -> list[Change]:
-    """Adds the missing paths and their denials, in the caller's transaction. Blocks.
+    """Adds a lost-and-found path for each repository without one, with grants that deny inherited
+    access, in the caller's transaction.
+
+    Blocks.
 
     `groups` has the group of each living repository, and `named` the ids that have a path. Both
     are as after the rest of the journal.

@@ -1,4 +1,4 @@
-"""Recreates an accepted state's lost refs from their history.
+"""Recreates the refs that a salvaged state has lost, from the history of ref changes.
 
 Every transaction records its ref changes, and only the oldest records expire. So where the history
 is intact, a ref's newest record has its value. A ref that has not changed for longer, or that a
@@ -20,7 +20,10 @@ _NEWEST = (
 
 
 def recreate_refs(state: sqlite3.Connection, losses: Sequence[Loss]) -> list[Change]:
-    """Adds the missing refs in the lost ranges, in the caller's transaction. Changes no ref."""
+    """Adds the missing refs whose keys lie in damaged ranges, in the caller's transaction.
+
+    Changes no ref.
+    """
     of_refs = [loss for loss in losses if loss.is_in("refs")]
     of_history = [loss for loss in losses if loss.is_in("ref_changes")]
     if not of_refs:

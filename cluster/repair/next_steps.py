@@ -1,4 +1,7 @@
-"""Decides what an operator must do about damage or a dispute that does not end by itself. Pure.
+"""Decides what an operator must do about a damaged state, or replicas that differ, when automatic
+repair cannot help.
+
+Pure.
 
 Each step either ends the trouble, or leads to another step. The steps that give something up come
 last, and only when all voters answer, because an absent one may have the sound state.
@@ -15,7 +18,7 @@ from quorepo.internal.v1 import core_pb2
 
 
 class Action(enum.Enum):
-    """What the operator does with the nodes of a step."""
+    """An action that the operator must take on some nodes, such as starting or restarting them."""
 
     START = "start them"
     RESTART = "restart them, so that they have sums"
@@ -25,14 +28,15 @@ class Action(enum.Enum):
 
 
 class Step(NamedTuple):
-    """An action, and the nodes that it is about."""
+    """Advice for the operator: an action, and the nodes to apply it to."""
 
     action: Action
     nodes: list[str]
 
 
 def next_step(states: States, voters: Collection[str]) -> Step:
-    """Returns the step for a group in which a state is disputed, or damaged without a source.
+    """Returns the operator's next step for a group whose replicas differ, or whose damaged state
+    has no healthy peer to copy from.
 
     `states` has the reports of all members that answer; an empty one from a node that is starting.
     """

@@ -38,7 +38,9 @@ class Peers:
         return self.among([peer for peer in answers if peer is not None])
 
     def among(self, peers: Sequence[Peer]) -> list[Peer]:
-        """Returns the peers of this cluster, each once, and notes which of them are damaged."""
+        """Filters `peers` to this cluster's members without duplicates, and records which of them
+        report damage.
+        """
         members = {peer.node: peer for peer in peers if peer.status.cluster_id == self._cluster_id}
         for name, peer in members.items():
             if any(state.damage for state in peer.status.condition.states):
@@ -58,7 +60,9 @@ class Peers:
     async def recount(
         self, peer: Peer, request: core_pb2.Recount, timeout_s: float
     ) -> core_pb2.Recount | None:
-        """Has a peer take one step of a recount; None if it cannot."""
+        """Asks a peer to run one step of rehashing its rows (see recount.py); returns None if it
+        cannot.
+        """
         wrapped = core_pb2.CoreVerifyRequest(recount=request)
         try:
             answer = await self._clients.verify(peer.address, wrapped, timeout_s)

@@ -29,7 +29,7 @@ _REMEMBERED_MS = 7 * 24 * 3600 * 1000
 
 
 class Damage(msgspec.Struct):
-    """What is wrong with a state."""
+    """Describes the corruption found in a state, and the progress of its repair."""
 
     generation: int  # of the state file; the damage ends with it
     finding: str
@@ -40,7 +40,7 @@ class Damage(msgspec.Struct):
 
 
 class Repair(msgspec.Struct):
-    """A finished repair, or damage that went away."""
+    """The record of a finished repair, or of damage that a later check no longer found."""
 
     time_ms: int
     damage: Damage
@@ -107,7 +107,9 @@ def kept_folder(layout: GroupLayout) -> Path:
 
 
 def keep_state(layout: GroupLayout, generation: int) -> None:
-    """Links a state file and its write-ahead log into the kept folder, in place of earlier ones."""
+    """Hard-links a damaged state file and its write-ahead log into `damaged-state/`, replacing
+    earlier ones.
+    """
     discard_kept_state(layout)
     folder, source = kept_folder(layout), state_path(layout, generation)
     folder.mkdir(mode=0o700)

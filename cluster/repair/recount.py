@@ -1,4 +1,5 @@
-"""Settles a false alarm: the voters hash their rows at one log index, ignoring their sums.
+"""Finds out whether the checksums, not the rows, are wrong: all voters rehash their rows at one log
+index (a recount).
 
 A damaged replica that finds no sound peer leads the recount, in three steps:
 
@@ -42,7 +43,9 @@ _READ_BYTES = 1024 * 1024
 def verdicts(
     totals: Mapping[str, bytes], voters: Collection[str]
 ) -> dict[str, Recount.Step.ValueType]:
-    """Returns the verdict for each node whose rows are confirmed by the others' totals."""
+    """Returns what each node should do with its stored checksums, for the nodes whose rehashed rows
+    match a majority's.
+    """
     by_total = collections.defaultdict(set)
     for node, total in totals.items():
         by_total[total].add(node)
@@ -55,7 +58,11 @@ def verdicts(
 
 
 class Recounts:
-    """Leads recounts of one group, and takes part in them. Runs in the core's event loop."""
+    """Coordinates and takes part in recounts, in which all voters rehash their rows to rule out a
+    false alarm.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(self, node: str, replica: Replica, peers: Peers) -> None:
         self._node = node
@@ -66,7 +73,9 @@ class Recounts:
         self._had_false_alarm = False
 
     async def lead(self, peers: Sequence[Peer]) -> None:
-        """Runs one recount with these peers."""
+        """Coordinates one recount: halts apply on all nodes, has them rehash their rows, and sends
+        the verdict.
+        """
         by_name = {peer.node: peer for peer in peers}
 
         async def ask(node: str, request: Recount, timeout_s: float) -> Recount | None:
@@ -101,7 +110,10 @@ class Recounts:
         await ask_all(endings, _HASH_TIMEOUT_S)
 
     async def take_step(self, request: Recount) -> Recount:
-        """Takes one step on this replica. Raises Unavailable."""
+        """Runs one step of a recount on this replica: halt, hash, or act on the verdict.
+
+        Raises Unavailable.
+        """
         if self._replica.is_repairing:
             raise Unavailable("this replica is being repaired")
         if request.step == Recount.STEP_HALT:

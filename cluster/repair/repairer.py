@@ -1,4 +1,5 @@
-"""Repairs a running node's damaged state: stages a sound peer's snapshot, and restarts the core.
+"""Repairs a running node's damaged state: downloads a healthy peer's snapshot, and restarts the
+core to install it.
 
 Invariant: the snapshot is at least as new as the damaged state, so nothing that this replica has
 applied is lost. Members repair one at a time, because each stops serving meanwhile. If a repair
@@ -83,7 +84,9 @@ class Repairer:
         self._advanced_at = 0.0
 
     async def step(self) -> None:
-        """Repairs the state if a peer is sound, or else looks for a false alarm."""
+        """Repairs the state from a healthy peer if there is one, or else checks whether only the
+        checksums are wrong.
+        """
         replica = self._replica
         applied_index = replica.store.applied_index
         peers = await self._peers.ask()

@@ -1,4 +1,4 @@
-"""What a running node knows about the soundness of one group's state."""
+"""Tracks whether one group's state is intact, damaged or being repaired on a running node."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _NEWEST_TOTALS = 8  # in every status
 def describe_state(
     group: int, record: DamageRecord, store: StateStore | None
 ) -> core_pb2.CoreState:
-    """Returns the part of a report that a node knows even without Raft."""
+    """Builds the fields of a state's health report that are available without Raft."""
     report = core_pb2.CoreState(group=group)
     if store is not None:
         report.applied_index = store.applied_index
@@ -85,7 +85,9 @@ class Replica:
 
     @property
     def epoch(self) -> tuple[int, int]:
-        """Changes when the state or its sums are replaced, which outdates earlier findings."""
+        """A version that changes when the state or its checksums are replaced, which invalidates
+        earlier findings.
+        """
         return self.store.generation, self._false_alarms
 
     @property
@@ -98,12 +100,12 @@ class Replica:
 
     @property
     def serves(self) -> bool:
-        """Whether it applies entries, and may be read."""
+        """Whether the state is in service: it applies entries, and may be read."""
         return self.is_in_service and self.apply.failure(self.group) is None
 
     @property
     def may_pass_again(self) -> bool:
-        """Whether it is damaged, but a full check that passes would end that.
+        """Whether the state is marked as damaged, but a successful full check would clear the mark.
 
         No check finds the rows that were outvoted, or what stopped apply. And sums that were
         rebuilt since the damage prove nothing; they are unconfirmed.
@@ -126,7 +128,9 @@ class Replica:
     async def mark_damaged(
         self, epoch: tuple[int, int], finding: str, outvoted_by: Sequence[str] = ()
     ) -> None:
-        """Records damage durably, unless the `epoch` in which it was found has ended."""
+        """Durably marks the state as damaged, unless the state or its checksums were replaced since
+        `epoch`.
+        """
         async with self._lock:
             if self.damage is not None or epoch != self.epoch:
                 return
@@ -141,7 +145,8 @@ class Replica:
         await self.save()
 
     async def mark_passed_again(self, epoch: tuple[int, int]) -> None:
-        """Ends the damage after a full check in this `epoch`, and keeps it on record as a repair.
+        """Clears the damage mark after a successful full check in this `epoch`, and records that as
+        a repair.
 
         Apply may have used a wrong value meanwhile, so the voters must confirm the state again.
         """
@@ -164,7 +169,7 @@ class Replica:
         await self.save()
 
     async def mark_sound(self) -> None:
-        """Withdraws a false alarm."""
+        """Clears the damage mark after a false alarm, and puts the state back in service."""
         self._forget_damage()
         await self.save()
         await self.set_in_service(True)

@@ -36,7 +36,7 @@ UNREADABLE = (sqlite3.DatabaseError, MemoryError)
 
 
 class Loss(NamedTuple):
-    """Keys between which a table's rows may be wrong or missing."""
+    """A key range of a table in which rows may be corrupt or missing."""
 
     table: str  # or ANY_TABLE
     first: Key = ()  # empty: from the table's start

@@ -1,4 +1,6 @@
-"""Checks all rows of a replica's state, and SQLite's structure: regularly, and on suspicion."""
+"""Verifies all row checksums and SQLite's structure of a replica's state, periodically and when
+damage is suspected.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,10 @@ _BUSY_TIMEOUT_S = 5.0
 
 
 class StateScrub:
-    """Runs the passes over one group's state. Runs in the core's event loop."""
+    """Runs the periodic and the requested integrity checks of one group's state.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(self, replica: Replica, interval_s: float) -> None:
         """`interval_s` is that of the structure's check; with 0, passes run only on demand."""
@@ -59,7 +64,7 @@ class StateScrub:
         self._asked.set()
 
     async def run(self) -> None:
-        """Runs the requested and the regular passes, for ever."""
+        """Runs the requested and the periodic checks, forever."""
         if self._replica.damage is not None:
             self.request()  # a restart of the machine ends a fault of its memory
 
@@ -79,7 +84,7 @@ class StateScrub:
             self.is_busy = self._asked.is_set()
 
     async def watch_suspects(self) -> None:
-        """Requests a pass whenever a process has met damage, for ever."""
+        """Requests a full check whenever a process reports damage, forever."""
         while True:
             # Each refused request would check a state again that is known to be damaged.
             if await asyncio.to_thread(self._take_marker) and self._replica.damage is None:

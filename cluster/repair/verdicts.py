@@ -1,4 +1,7 @@
-"""Decides from the members' reports who is right, and who may repair. Pure functions.
+"""Decides from the members' checksum reports which states are correct, and which may serve as the
+source of a repair.
+
+Pure functions.
 
 No state is replaced from a worse one. Only a majority of independent witnesses condemns a state
 that passes its own checks, and only a confirmed state that nobody disputes is a source.
@@ -40,7 +43,7 @@ class Peer(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of comparing this replica's totals with those of its peers."""
+    """The result of comparing this replica's state checksums with those of its peers."""
 
     differing: list[str]  # the peers with another total at the newest common index
     uncompared: list[str]  # the peers without a common index
@@ -146,7 +149,9 @@ def _majority_against(
 
 
 def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str]) -> list[Peer]:
-    """Returns the peers from which a state may be replaced, the most advanced first."""
+    """Returns the healthy peers whose snapshot may replace a damaged state, the most up-to-date
+    first.
+    """
     sound = [
         peer
         for peer in peers
@@ -156,8 +161,11 @@ def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str])
 
 
 def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
-    """Returns whether recurring damage may stop a node: all other voters are sound, serve, run the
-    same version, and form a majority. Otherwise the cause may be a bug, or the node is needed."""
+    """Returns whether a node with recurring damage may be stopped: all other voters are healthy,
+    serving, on the same version, and a majority.
+
+    Otherwise the cause may be a bug, or the node is needed.
+    """
     healthy = {
         peer.node
         for peer in peers
@@ -176,5 +184,7 @@ def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
 
 
 def is_sound(state: core_pb2.CoreState) -> bool:
-    """Returns whether a state is confirmed, and neither damaged nor disputed."""
+    """Returns whether a majority has confirmed a state's checksum, and it is neither damaged nor
+    differs from a peer's.
+    """
     return state.confirmed and not state.damage and not state.differs_from

@@ -1,4 +1,4 @@
-"""Gets a snapshot for a state that does not open, before the node starts Raft.
+"""Downloads a snapshot to replace a state that cannot be opened, before the node starts Raft.
 
 Such a replica cannot trust its membership, so it neither votes nor campaigns. It serves snapshots
 and packs of its other group, because the only other node may need those for its own repair.
