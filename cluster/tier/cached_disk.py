@@ -1,4 +1,8 @@
-"""The parts that loading and eviction share: disk, leases and stores. For the core's event loop."""
+"""What loading from the tier and eviction share: the local disk, leases on files in use, and the
+object stores.
+
+For the core's event loop.
+"""
 
 from __future__ import annotations
 
@@ -67,8 +71,9 @@ class Stores(Protocol):
         """Creates a tier id in an empty store, and returns it. A retry returns the same id."""
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
-        """Uploads files to the tier and the archive (rules S2, S3), and returns the stored names.
-        Raises only if it could store none."""
+        """Uploads files to the tier and the archive (DESIGN.md, rules S2 and S3), and returns the
+        stored names. Raises only if it could store none.
+        """
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
         """Checks the tier's id and keys, and registers this cluster there (rule S4)."""
@@ -77,16 +82,23 @@ class Stores(Protocol):
         """Records the cluster's epoch and number of stored files in the tier (rule D5)."""
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
-        """Whether the tier has an unmarked copy; with `read`, also checks its bytes (rule E4)."""
+        """Returns whether the tier has a copy that is not marked as damaged or expired; with
+        `read`, also verifies its bytes (rule E4).
+        """
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        """Repairs the tier's copy from `paths`. Returns False if they have no sound copy either."""
+        """Repairs the tier's copy of a file by uploading it again from `paths`.
+
+        Returns False if they have no sound copy either.
+        """
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """Writes the checked file without a sync, and its derived files beside it."""
+        """Downloads and verifies a file from the tier, with its derived files such as the commit
+        graph; does not fsync.
+        """
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """Like `download`, but reads from the archive."""
+        """Downloads a file like `download`, but from the backup archive."""
 
 
 class Leases:
@@ -114,7 +126,8 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Records a use of the units, and returns those with no use in the last lease period.
+        """Records a use of these repositories or LFS files, and returns those that were not used in
+        the last lease period.
 
         The requests of one clone are one use, but a lease that never lapses is many.
         """
@@ -135,13 +148,15 @@ class Leases:
         return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
 
     def end(self, unit: Unit, asked_at: float) -> None:
-        """Ends a lease, unless it was granted after `asked_at`: a new request relies on that."""
+        """Revokes a lease, unless it was granted after `asked_at`, because a newer request relies
+        on that one.
+        """
         if self._granted_at.get(unit, asked_at) <= asked_at:
             self._ends.pop(unit, None)
 
     @contextlib.contextmanager
     def pinned(self, units: Iterable[Unit]) -> Iterator[None]:
-        """Protects the units from eviction during the block."""
+        """Protects these repositories or LFS files from eviction during the `with` block."""
         pins = collections.Counter(units)
         self._pins.update(pins)
         try:
@@ -205,7 +220,7 @@ class CachedDisk:
         return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
 
     def use_mark(self, unit: Unit) -> Path:
-        """The path whose time of modification is the unit's last use."""
+        """Returns the path whose mtime records the last use of a repository or LFS file."""
         return use_mark(self.layout, unit) if isinstance(unit, str) else self.layout.lfs_path(unit)
 
     def note_use(self, units: Iterable[Unit], unix_s: float) -> None:

@@ -1,4 +1,6 @@
-"""Compares the tier with the stored files, and replaces what is missing, marked or damaged."""
+"""Verifies that the tier has every file that the state records as uploaded, and uploads missing or
+bad copies again.
+"""
 
 from __future__ import annotations
 
@@ -61,8 +63,10 @@ class Check:
         self._listed = functools.lru_cache(maxsize=2)(self._list)
 
     def step(self) -> bool:
-        """Checks that the tier lists the next page of files; the last step reads a sample. Returns
-        whether more is left.
+        """Checks the next page of files against the tier's listing; the last step verifies the
+        bytes of a sample.
+
+        Returns whether more is left.
 
         Raises StoreFails, CoreAway.
         """
@@ -82,7 +86,10 @@ class Check:
         return True
 
     def examine(self, names: Sequence[bytes]) -> None:
-        """Checks only these files. Raises StoreFails, CoreAway."""
+        """Verifies only these files in the tier, and repairs their bad copies.
+
+        Raises StoreFails, CoreAway.
+        """
         self._stores.check(self._tier.tier_id, self._cluster_id)
         self._heal_all(names)
 
@@ -169,7 +176,7 @@ class Check:
 
 
 def follow_holders(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> set[bytes]:
-    """Updates the holders of lost files, and forgets the files that have no holder left.
+    """Updates which repositories refer to each lost file, and forgets those that none refers to.
 
     Returns the files that another repository has got, because a push may have brought the same
     bytes. Asks no store.

@@ -109,7 +109,7 @@ class Evictor:
                 self.problem = _NOTHING_CAN_GO if self._is_exhausted and disk.space.low() else ""
 
     def is_cramped(self) -> bool:
-        """Whether the disk is low on space, and nothing could be evicted."""
+        """Returns whether the disk is low on space, and nothing could be evicted."""
         return self._is_exhausted and self._lacking_bytes() > 0
 
     def _lacking_bytes(self) -> int:

@@ -129,7 +129,10 @@ class Expiry:
         return deleted
 
     def check_forgettable(self, other: str, *, is_forced: bool = False) -> None:
-        """Raises Rejected or NotFound unless `forget` may take this id. It makes no roll call."""
+        """Raises Rejected or NotFound unless the cluster `other` may be unregistered from the tier.
+
+        It makes no roll call.
+        """
         others = self._other_clusters()
         if other == self._cluster_id:
             raise Rejected(f"{other} is the cluster that answers, and it needs the tier")
@@ -161,7 +164,8 @@ class Expiry:
         store.bucket.delete(f"{CLUSTERS}/{other}")
 
     def refuse_running(self, other: str = "") -> None:
-        """Raises Rejected if a node of the cluster `other` answers a roll call (rule D6).
+        """Raises Rejected if a node of the cluster `other` is running, as shown by a roll call
+        through the store (rule D6).
 
         By default, any other cluster counts. A roll call that nobody answered is not repeated.
         """

@@ -1,4 +1,5 @@
-"""Brings stored files back onto the disk and leases them, by the rules L1 to L3 of DESIGN.md.
+"""Downloads evicted files back to the disk, and leases them against eviction (DESIGN.md, rules L1
+to L3).
 
 A pack is linked from a repository that has it. Otherwise a file comes from the tier, and if that
 fails from the archive or a peer. A file that is not stored is the business of the repair.
@@ -99,8 +100,11 @@ class Loader:
             shutil.rmtree(folder)
 
     async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
-        """Starts or joins a load, and returns its result or progress. For a request with
-        `room_bytes`, it only waits for evictions."""
+        """Handles a Load request: starts or joins the download of evicted files, and returns its
+        result or progress.
+
+        For a request with `room_bytes`, it only waits for evictions.
+        """
         if request.room_bytes:
             await self.reclaim_space(request.room_bytes)
             return core_pb2.LoadResponse()
@@ -132,7 +136,8 @@ class Loader:
     async def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> AsyncIterator[bool]:
-        """Pins packs for a replacement's check, and yields whether all are here (see `ColdPacks`).
+        """Pins packs while a merge or prune is verified, and yields whether all are on this disk
+        (see `ColdPacks`).
 
         A whole repository stays leased afterwards, because the gate checks a prune again for the
         revision of its entry.
@@ -152,8 +157,11 @@ class Loader:
                 disk.leases.grant(load.units, _PRUNE_LEASES * disk.lease_s(), generation)
 
     async def stage(self, name: bytes) -> bool:
-        """Downloads a sound copy from the tier or the archive into quarantine, for the scrub.
-        Returns False if the file is not stored. Raises Unavailable, StorageFull."""
+        """Downloads an intact copy from the tier or the archive into quarantine, to replace a file
+        that the scrub found damaged.
+
+        Returns False if the file is not stored. Raises Unavailable, StorageFull.
+        """
         disk = self._disk
         tier, files = await disk.read(lambda state: (tier_of(state), stored_among(state, [name])))
         if tier is None or not files:

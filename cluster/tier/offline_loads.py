@@ -1,4 +1,7 @@
-"""Loads stored files for `quorepo node export` while no node runs. It only reads the stores."""
+"""Downloads evicted files for `quorepo node export`, while no node runs.
+
+It only reads the stores.
+"""
 
 from __future__ import annotations
 

@@ -179,7 +179,9 @@ def position_of(tier: Tier) -> Position:
 
 
 def require_timeline(archive: Archive) -> None:
-    """Raises ArchiveUnusable without a timeline: an empty mount does not prove a file lost."""
+    """Raises ArchiveUnusable if the archive is empty, because an unmounted folder must not make
+    files look lost.
+    """
     if not timeline_numbers(archive):
         raise ArchiveUnusable("there is no archive at backup.url")
 

@@ -1,4 +1,6 @@
-"""Stores files of the backlog, by the rules S1 to S4 of DESIGN.md, for core and archiver."""
+"""Uploads waiting files to the tier in batches, for the core and the archiver (DESIGN.md, rules S1
+to S4).
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,10 @@ class Batch(NamedTuple):
 
 
 def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAddition]) -> Batch:
-    """Returns as many of the files as one command should name. Raises StoreFails without a tier."""
+    """Returns the next batch of waiting files, limited by count and size to fit one log command.
+
+    Raises StoreFails without a tier.
+    """
     if (tier := tier_of(connection)) is None:
         raise StoreFails("the tier is not enabled", next_step="quorepo tier enable")
     batch, size, now_ms = Batch(tier, [], []), 0, load_position(connection).log_time_ms
@@ -79,7 +84,8 @@ def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) ->
 
 
 class Storer:
-    """Claims the tier's store and uploads files to it when an operator's command asks for that.
+    """Initializes the tier's object store and uploads files to it, when an operator's command asks
+    for that.
 
     It runs in the core's event loop.
     """
@@ -88,7 +94,10 @@ class Storer:
         self._disk, self._cluster_id = disk, cluster_id
 
     async def claim(self) -> log_pb2.EnableTier:
-        """Claims the store, and returns the command that enables the tier. Raises StoreFails."""
+        """Writes a tier id into the empty store, and returns the log command that enables the tier.
+
+        Raises StoreFails.
+        """
         tier_id = await self._disk.store_threads.read(self._disk.stores.claim, self._cluster_id)
         return log_pb2.EnableTier(tier_id=tier_id)
 
@@ -109,7 +118,7 @@ class Storer:
 
 
 def places(layout: GroupLayout, holder: str, file: log_pb2.PackAddition) -> list[Sequence[Path]]:
-    """Where this disk may have a file of the repository."""
+    """Returns the local paths where a repository's pack or LFS file may be."""
     if oid := lfs_oid(file.digest):
         return [[layout.lfs_path(oid)]]
     key = holder, file.digest

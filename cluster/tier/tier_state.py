@@ -1,4 +1,4 @@
-"""The tier's part of a core's status."""
+"""Collects the tier's counters and problems for this node's status."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ class TierState:
 
     @contextlib.contextmanager
     def noting_failure(self) -> Iterator[None]:
-        """Records a StoreFails in the block for health; the uploader may see it only in an hour."""
+        """Records a StoreFails from the `with` block for the health report, because the uploader
+        may not notice the failure for an hour.
+        """
         try:
             yield
         except StoreFails as failure:

@@ -1,4 +1,6 @@
-"""The tier's threads in the archiver: all nodes probe the store; the leader uploads and heals."""
+"""Runs the tier's threads in the archiver: all nodes probe the store, and the leader uploads files
+and repairs bad copies.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Stores the backlog in the background, in the archiver of the storage group's leader."""
+"""Uploads waiting files to the tier in the background, in the archiver of the storage group's
+leader.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,10 @@ class Uploader:
         return not (self._uncommitted or self._postponed or self.stuck)
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
-        """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
+        """Uploads one batch to the tier, and returns whether there was one.
+
+        Raises StoreFails, CoreAway.
+        """
         node, group = self._node, self._layout.group
         self._propose_stored()
         batch = node.read(group, lambda state: self._batch(state, backlog_bytes_max))
