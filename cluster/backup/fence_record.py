@@ -1,4 +1,6 @@
-"""`standing.json`: the timeline of a node's cluster, and the timeline that superseded it."""
+"""Persists, in `standing.json`, this cluster's backup timeline and whether another cluster has
+taken over from it.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ class FenceRecord:
 
     @classmethod
     def had_unencrypted_archive(cls, data_dir: Path) -> bool:
-        """Whether the node's last archive had no key, also under a former cluster id."""
+        """Returns whether the node's last archive had no key, also under a former cluster id."""
         try:
             found = cls._load(data_dir)
         except FatalError, OSError:  # the core reports the damage, and it proves no consent

@@ -1,1 +1,4 @@
-"""The backup archive: bases, the log after them, and the packs that they name. See DESIGN.md."""
+"""The backup archive: state snapshots (bases), the log after them, and their packs.
+
+See DESIGN.md.
+"""

@@ -1,4 +1,8 @@
-"""An opened archive: sealed records, marks and purges. DESIGN.md lists the names of all objects."""
+"""Reads and writes the objects of a backup archive, including its markers for bad objects and
+purged repositories.
+
+DESIGN.md lists the names of all objects.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,10 @@ class Archive:
         return cls(bucket, Sealer(read_keys(key_file) if key_file else ()))
 
     def create(self, name: str, body: bytes = b"", *, compress: bool = True) -> bool:
-        """Seals and writes a new object. Returns False if the name is taken."""
+        """Writes a new object, with a checksum and optional compression and encryption.
+
+        Returns False if the name is taken.
+        """
         sealed = self.sealer.seal(name, body, compress=compress)
         created = self.bucket.create(name, sealed)
         with self._counting:
@@ -55,12 +62,12 @@ class Archive:
         return created
 
     def read(self, name: str) -> bytes | None:
-        """Returns an object's unsealed body; None if it does not exist."""
+        """Returns an object's verified and decoded body; None if it does not exist."""
         body = self.view(name)
         return None if body is None else bytes(body)
 
     def view(self, name: str) -> memoryview | None:
-        """Returns an object's unsealed body without copying it; None if it does not exist."""
+        """Returns an object's body like `read`, without copying it; None if it does not exist."""
         stored = self.bucket.get(name)
         return None if stored is None else self.sealer.open(name, stored)
 
@@ -87,14 +94,18 @@ class Archive:
             )
 
     def mark(self, name: str, why: str) -> None:
-        """Tells writers not to count on a segment or on a blob's copy. Readers still use it."""
+        """Marks a log segment or a copy of a file as unreliable (damaged, expired or purged), so
+        that writers do not depend on it.
+
+        Readers still use it.
+        """
         self.create(f"{MARKS}/{name}", why.encode())
 
     def is_marked(self, name: str) -> bool:
         return self.bucket.exists(f"{MARKS}/{name}")
 
     def marks(self) -> dict[str, int]:
-        """The marked names, with the time of each mark in Unix ms."""
+        """Returns the objects marked as unreliable, with the time of each mark in Unix ms."""
         listed = self.bucket.listing(MARKS)
         return {one.name.removeprefix(f"{MARKS}/"): one.modified_ms for one in listed}
 
@@ -103,7 +114,7 @@ class Archive:
         self.create(f"{_PURGES}/{repository_id}")
 
     def purged(self) -> set[str]:
-        """The ids of the repositories that no restore may bring back."""
+        """Returns the ids of the repositories that no restore may bring back."""
         return set(self.purge_times())
 
     def purge_times(self) -> dict[str, int]:

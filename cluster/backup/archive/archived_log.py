@@ -1,5 +1,6 @@
-"""One group's archived log in one timeline: names its segments, bases and receipts, and reads its
-segments in order."""
+"""Names, lists and reads the archived log of one group: its segments, state snapshots (bases) and
+progress records (receipts).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,8 @@ _ENTRIES_PER_FOLDER = 100_000
 
 
 class Stamp(NamedTuple):
-    """The log index and the times in the name of an archived base or receipt.
+    """The log index and times encoded in the name of an archived state snapshot (base) or progress
+    record (receipt).
 
     A base is a state snapshot. A receipt records that no write acknowledged before its time has a
     higher index. A reader can choose among these objects by name, without downloading them.
@@ -44,7 +46,7 @@ class Hole(NamedTuple):
 
 
 def corrected_ms(rewinds: Iterable[Stamp], index: int, time_ms: int) -> int:
-    """Returns the time of a log index after the later entries that set log time back."""
+    """Returns an entry's time, lowered to account for later entries that set log time back."""
     return min([time_ms, *(one.made_ms for one in rewinds if index <= one.log_index)])
 
 
@@ -88,7 +90,9 @@ class ArchivedLog:
         return f"{self.folder}/receipts/{stamp}"
 
     def oldest_base_marker(self, stamp: Stamp) -> str:
-        """Returns the name of the marker which says that an expiry left this base as the oldest."""
+        """Returns the name of the marker that records this snapshot as the oldest one that
+        `backup expire` kept.
+        """
         return f"{self.folder}/floors/{stamp}"
 
     def segment(self, first_index: int) -> archive_pb2.Segment | None:
@@ -96,14 +100,17 @@ class ArchivedLog:
         return self.archive.record(self.segment_name(first_index), archive_pb2.Segment)
 
     def base(self, stamp: Stamp) -> archive_pb2.Base:
-        """Reads a base's record. Raises ArchiveDamaged, also if it is missing."""
+        """Reads the metadata of an archived state snapshot (a base).
+
+        Raises ArchiveDamaged, also if it is missing.
+        """
         base = self.archive.record(self.base_name(stamp), archive_pb2.Base)
         if base is None:
             raise ArchiveDamaged(f"{self.base_name(stamp)} is missing")
         return base
 
     def segment_indexes(self, after: int = 0) -> list[int]:
-        """The first indexes of the listed segments, in order."""
+        """Returns the first indexes of the listed segments, in order."""
         return list(self._indexes(after))
 
     def _indexes(self, after: int) -> Iterator[int]:
@@ -116,15 +123,22 @@ class ArchivedLog:
                 yield from sorted(int(name) for name in names if name.isdecimal())
 
     def bases(self) -> list[Stamp]:
-        """Lists the log's bases, oldest first."""
+        """Lists the log's state snapshots (bases), oldest first."""
         return self._stamps("bases", 0)
 
     def receipts(self, from_index: int = 0) -> list[Stamp]:
-        """Lists the receipts, oldest first. They show the log's end even if segments are lost."""
+        """Lists the receipts, which record how far the log was archived at a given time, oldest
+        first.
+
+        They show the log's end even if segments are lost.
+        """
         return self._stamps("receipts", from_index)
 
     def recorded_oldest_bases(self) -> list[Stamp]:
-        """Lists the bases that `oldest_base_marker`s name. If the last is missing, it was lost."""
+        """Lists the snapshots that `backup expire` has recorded as the oldest that it kept.
+
+        If the last is missing, it was lost.
+        """
         return self._stamps("floors", 0)
 
     def note_rewind(self, rewind: log_pb2.Rewind) -> None:
@@ -134,7 +148,10 @@ class ArchivedLog:
         self.archive.create(f"{self.folder}/rewinds/{stamp}")
 
     def rewinds(self) -> list[Stamp]:
-        """Lists those notes. Changes between `time_ms` and `made_ms` have no reliable date."""
+        """Lists the records of entries that set log time back.
+
+        Changes between `time_ms` and `made_ms` have no reliable date.
+        """
         return self._stamps("rewinds", 0)
 
     def _stamps(self, kind: str, from_index: int) -> list[Stamp]:
@@ -156,7 +173,7 @@ class ArchivedLog:
         ]
 
     def gap(self, first_index: int, last_index: int) -> Hole:
-        """Returns the hole that a gap segment stands for."""
+        """Returns the `Hole` for a range of entries that were never archived."""
         span = f"{first_index} to {last_index}"
         return Hole(first_index, f"the entries {span} of {self.folder} were never archived")
 

@@ -1,4 +1,5 @@
-"""Writes a base: the packs that the archive lacks, then state and catalog, then the record.
+"""Writes a state snapshot (a base) to the archive: first the missing packs, then state and catalog,
+then its metadata.
 
 A base counts only on objects that are listed and have no mark. So it also closes a gap in the log,
 and heals an archive that lost objects.
@@ -63,7 +64,7 @@ class WrittenBase(NamedTuple):
 
 
 class ArchiveListing:
-    """One listing of the archive, which shows the packs that a new base need not upload again."""
+    """One listing of the archive, to find the packs that a new snapshot need not upload."""
 
     def __init__(self, log: ArchivedLog) -> None:
         self._log = log

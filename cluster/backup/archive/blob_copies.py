@@ -64,19 +64,26 @@ class Blob:
         return (f"{self.name}.{number}" for number in itertools.count())
 
     def current_copy(self, marks: Container[str]) -> str:
-        """Returns the name of the blob's first unmarked copy, which writers use."""
+        """Returns the name of the blob's first copy that is not marked as unreliable, which writers
+        use.
+        """
         return next(name for name in self.copy_names() if name not in marks)
 
     def pieces(self, copy: str) -> list[str]:
+        """Returns the names of the fixed-size objects (pieces) into which a copy is split."""
         return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]
 
     def derived_piece(self, copy: str) -> str:
-        """Names a copy's optional last piece, which holds the derived files of a large pack."""
+        """Returns the name of a copy's optional last object, which holds files computed from a
+        large pack, such as its commit graph.
+        """
         return f"{copy}.{len(self.pieces(copy))}"
 
 
 def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
-    """Returns the name of the blob's first unmarked copy, and the numbers of its missing pieces."""
+    """Returns the name of the blob's first copy not marked as unreliable, and the numbers of its
+    pieces that are not uploaded.
+    """
     # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
     # looks both whole and unmarked.
     copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
@@ -85,7 +92,7 @@ def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
 
 
 def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
-    """Uploads the pieces that the blob's first unmarked copy lacks.
+    """Uploads a large file in pieces, skipping those that its first usable copy already has.
 
     `places` are where this disk may have the blob's files. Returns False if the archive lacks the
     blob and no place has the right bytes.
@@ -157,7 +164,7 @@ def by_size[A, B](
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
-    """Whether these files exist and are the blob's files."""
+    """Returns whether these files exist and are the blob's files."""
     with _opened(blob, [paths]) as files:
         return bool(files)
 
@@ -190,7 +197,7 @@ def _read_piece(blob: Blob, files: Sequence[BinaryIO], offset: int) -> bytes:
 
 
 def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
-    """Writes the blob's files from the first sound copy, and returns that copy's name.
+    """Downloads the blob's files from the first intact copy, and returns that copy's name.
 
     Raises ArchiveDamaged if no copy is sound.
     """
@@ -213,7 +220,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
 
 
 def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
-    """Reads a copy, and compares it with the blob's digests."""
+    """Downloads a copy, and returns whether it matches the blob's digests."""
     pieces = parallel_map(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
     coming, rest = (piece or b"" for piece in pieces), memoryview(b"")
     try:
@@ -231,7 +238,7 @@ def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
 
 
 def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
-    """The names of the copies that may exist."""
+    """Yields the names of the copies that may exist."""
     first = next(blob.copy_names())
     yield first  # almost always the only copy
     listed = archive.bucket.listing(blob.name.rpartition("/")[0], after=blob.name)
@@ -242,7 +249,9 @@ def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
 def write_checked(
     blob: Blob, chunks: Iterable[bytes | memoryview], targets: Sequence[Path]
 ) -> None:
-    """Writes the blob's files, without a sync. A file gets its name only if its digest is right.
+    """Writes `chunks` to the blob's files and verifies their digests; does not fsync.
+
+    A file gets its name only if its digest is right.
 
     Raises ArchiveDamaged.
     """

@@ -1,7 +1,6 @@
-"""An object store or a folder, through obstore: named bytes that appear whole or not at all.
+"""Accesses an object store or a folder through obstore; each object is written atomically.
 
-Every method blocks, may be called from any thread, and raises ArchiveUnavailable. This module must
-not know what the bytes mean.
+Every method blocks, may be called from any thread, and raises ArchiveUnavailable.
 """
 
 from __future__ import annotations
@@ -325,7 +324,7 @@ class Bucket:
             self._attempts().run(lambda: obstore.delete(self._store, name))
 
     def get(self, name: str) -> memoryview | None:
-        """An object's bytes; None if it does not exist."""
+        """Returns an object's bytes; None if it does not exist."""
         with self._doing(f"read {name} from"), _unless_absent():
             return memoryview(self._attempts().run(lambda: obstore.get(self._store, name).bytes()))
         return None
@@ -349,8 +348,11 @@ class Bucket:
             return path in path.parent.iterdir()
 
     def listing(self, folder: str = "", after: str | None = None) -> Iterator[Listed]:
-        """The objects below `folder` whose names sort after `after`. The listing has no order,
-        and may be out of date. It leaves out hidden files, such as a Mac's `._NAME`."""
+        """Yields the objects below `folder` whose names sort after `after`.
+
+        The listing has no order, and may be out of date. It leaves out hidden files, such as a
+        Mac's `._NAME`.
+        """
         with self._doing(f"list {folder}/ in"):
             pages = _Pages(self._store, folder, after)
             while page := self._attempts().run(pages.next):
@@ -364,7 +366,7 @@ class Bucket:
                     )
 
     def folders(self, folder: str) -> list[str]:
-        """The names of the folders directly in `folder`."""
+        """Returns the names of the folders directly in `folder`."""
         with self._doing(f"list {folder}/ in"):
             found = self._attempts().run(lambda: obstore.list_with_delimiter(self._store, folder))
         return sorted(name.rstrip("/").rpartition("/")[2] for name in found["common_prefixes"])

@@ -77,12 +77,16 @@ class Catalog:
         )
 
     def add_merge(self, digest: bytes, parts: Sequence[bytes]) -> None:
-        """Records a new merged pack if its parts are known, so no pack can be a part of itself."""
+        """Records which packs a merged pack was built from, if all are known and it is new, so that
+        no cycle can form.
+        """
         if not self._knows(digest) and all(map(self._knows, parts)):
             self._connection.execute("INSERT INTO merges VALUES (?, ?)", (digest, b"".join(parts)))
 
     def sources(self, digest: bytes) -> list[Source]:
-        """The pack itself, or packs that together hold exactly its objects; none if unknown."""
+        """Returns where the archive has a pack: the pack itself, or the packs that it was merged
+        from; empty if unknown.
+        """
         found, seen, waiting = [], {digest}, [digest]
         while waiting:
             if source := self._source(one := waiting.pop()):

@@ -25,7 +25,7 @@ from quorepo.storage.failpoints import failpoint
 
 
 def is_blob(archived: archive_pb2.ArchivedPack) -> bool:
-    """Whether the pack is stored apart from its segment."""
+    """Returns whether the pack is stored as its own object, and not inline in a log segment."""
     return not archived.parts and archived.pack.encoding != log_pb2.PACK_ENCODING_INLINE
 
 
@@ -44,8 +44,10 @@ class Chain:
         self._digest = b""
 
     def find_end(self) -> None:
-        """Advances the chain to the archive's newest segment. Raises ArchiveDamaged; the caller can
-        then continue with `begin_after`."""
+        """Advances this writer's position to the archive's newest segment.
+
+        Raises ArchiveDamaged; the caller can then continue with `begin_after`.
+        """
         for first in reversed(self.log.segment_indexes(self.last_index)):
             if segment := self.log.segment(first):
                 self._note(segment)
@@ -62,7 +64,10 @@ class Chain:
         self.last_entry = None
 
     def skip_to(self, index: int) -> None:
-        """Records that the entries up to `index` will never come. A base must follow."""
+        """Records a gap: the entries up to `index` will never be archived.
+
+        A state snapshot (a base) must follow.
+        """
         while self.last_index < index:
             self._write(archive_pb2.Segment(last_index=index))
 

@@ -42,7 +42,9 @@ def now_ms() -> int:
 
 
 def writes_base(data_dir: Path, group: int) -> bool:
-    """Whether this node's archiver is writing a base (a snapshot for the backup). Blocks.
+    """Returns whether this node's archiver is writing a base (a snapshot for the backup).
+
+    Blocks.
 
     It checks the archiver's scratch folder. The archiver's reports are not enough: they come late,
     and stop when the node loses its leadership, although the base continues.
@@ -189,7 +191,9 @@ class ArchiveFeed:
         return max(1, archived - 1)
 
     def archived_index(self, group: int) -> int:
-        """Returns the last entry whose removed packs the archiver will not read from this disk."""
+        """Returns the log index up to which removed packs may be deleted locally, because the
+        archiver will not read them.
+        """
         progress = self._known.groups[group].progress
         gap_index = self._host.status(group).first_index - 1  # no segment can get these entries
         return 0 if progress.writes_base else max(progress.index, gap_index)
@@ -201,7 +205,9 @@ class ArchiveFeed:
         self._requests[request.id] = request, time.monotonic() + _REQUEST_TTL_S
 
     def hear(self, peers: Iterable[core_pb2.CoreStatus]) -> None:
-        """Learns the progress from each group's leader, or from any peer if none is known."""
+        """Updates the backup's progress from the status of each group's leader, or of any peer if
+        none is known.
+        """
         known = self._known
         for reported in (peer.backup for peer in peers):
             if (reported.url, reported.cluster_id) != (known.url, known.cluster_id):
@@ -241,7 +247,7 @@ class ArchiveFeed:
     async def read(
         self, request: archiver_pb2.ReadAppliedRequest
     ) -> archiver_pb2.ReadAppliedResponse:
-        """Reads applied entries for one segment, in small steps that do not hold up Raft."""
+        """Reads applied entries for one segment, in small steps that do not block Raft."""
         answer, size_bytes = archiver_pb2.ReadAppliedResponse(), 0
         start = request.first_index
         while start <= request.last_index and size_bytes < _SEGMENT_BYTES:

@@ -2,7 +2,7 @@
 
 Without them, the first clone after a restore reads every tree of the pack. They decide nothing
 about a restore: a node derives what is missing. An expiry and a purge remove the piece with the
-other pieces of its copy. Must not know what the files hold.
+other pieces of its copy.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ def upload_derived(archive: Archive, name: str, pack_path: Path, digest: bytes) 
 
 
 def fetch_derived(archive: Archive, name: str, folder: Path, digest: bytes) -> None:
-    """Writes the files into `folder`, if the archive has them. Each has a checksum of its own."""
+    """Downloads a pack's derived files into `folder`, if the archive has them.
+
+    Each has a checksum of its own.
+    """
     try:
         derived = archive.record(name, archive_pb2.DerivedFiles) or archive_pb2.DerivedFiles()
     except ArchiveDamaged as fault:

@@ -37,7 +37,9 @@ class ArchiveDamaged(Rejected):
 
 
 class BaseOfDamagedNode(ArchiveDamaged):
-    """Raised for a base that the archive has kept intact, but whose rows fail their checksums."""
+    """Raised for an archived snapshot that is stored intact, but whose rows fail their checksums
+    because its node was damaged.
+    """
 
 
 class ArchiveUnusable(Rejected):
@@ -49,7 +51,7 @@ class ArchiveUnusable(Rejected):
 
 
 class ArchiveTooNew(ArchiveUnusable):
-    """Raised when a log needs another release from the entry `index` on.
+    """Raised when this release cannot apply an archived log from the entry `index` on.
 
     It has a level or a state format of a newer release, or this release has a bug for that entry.
     """

@@ -38,6 +38,8 @@ def needed_files(
 
 
 def holdings(state: Connection) -> Iterator[tuple[str, bytes]]:
-    """Each repository that lives or can be undeleted, with the digest of each of its files."""
+    """Yields (repository id, digest) for each pack and LFS file of the live and restorable
+    repositories.
+    """
     yield from ((place.repository_id, place.digest) for place in live_packs(state))
     yield from ((holder, lfs_name(row.oid)) for holder, row in live_lfs_rows(state))

@@ -1,5 +1,7 @@
-"""Rebuilds a group's state at a moment: the newest base before it, then the log, through the same
-state machine as on a node. It fetches no pack; unpacking.py does that for the state that comes out.
+"""Rebuilds a group's state at a point in time: loads the newest archived snapshot before it, and
+replays the log with the nodes' state machine.
+
+It fetches no pack; unpacking.py does that for the state that comes out.
 """
 
 from __future__ import annotations
@@ -96,13 +98,15 @@ class Rebuilt:
 
 
 def time_text(time_ms: int) -> str:
-    """ISO 8601 in UTC, as `--at` takes it."""
+    """Formats a time as ISO 8601 in UTC, as `--at` accepts it."""
     text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
 def starts(log: ArchivedLog) -> list[Stamp]:
-    """The states from which a replay can start, oldest first."""
+    """Returns the starting points for a replay, oldest first: the empty state if the log is
+    complete, then each snapshot.
+    """
     try:
         first = None if log.archive.bucket.exists(log.truncation_marker) else log.segment(1)
     except ArchiveDamaged:
@@ -146,7 +150,10 @@ def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
 
 
 def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
-    """The timeline that was in force at the moment. Raises NotFound for an empty archive."""
+    """Returns the timeline that was in force at the moment.
+
+    Raises NotFound for an empty archive.
+    """
     numbers = timeline_numbers(archive)
     if not numbers:
         raise NotFound(
@@ -167,7 +174,9 @@ def _begun_ms(archive: Archive, number: int) -> int:
 
 
 def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
-    """The state at the moment, in files in `folder`. It stops at a hole, and says so in `missing`.
+    """Rebuilds a group's state at a point in time, in files in `folder`.
+
+    It stops at a hole, and says so in `missing`.
 
     Raises:
         NotFound: the archive does not reach back to the moment, or cannot date it.
@@ -215,7 +224,9 @@ def _refuse_undated(log: ArchivedLog, moment: Moment) -> None:
 
 
 def receipt_times(rewinds: Sequence[Stamp], receipts: Iterable[Stamp], index: int) -> list[int]:
-    """Returns the times at which the log ended at `index`, except those of a clock ahead."""
+    """Returns the times at which the log is known to have ended at `index`, ignoring those from a
+    clock that was ahead.
+    """
     latest_ms = corrected_ms(rewinds, index + 1, _latest_ms())
     return [one.made_ms for one in receipts if one.log_index == index and one.made_ms <= latest_ms]
 
@@ -225,7 +236,7 @@ def _latest_ms() -> int:
 
 
 def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
-    """Writes the two files of one of the `starts`. Raises ArchiveDamaged."""
+    """Downloads the state and catalog files of a snapshot from `starts`. Raises ArchiveDamaged."""
     for leftover in (catalog, *state.parent.glob(f"{state.name}*")):
         leftover.unlink(missing_ok=True)
     if stamp == EMPTY:

@@ -34,7 +34,11 @@ def record_rival(archive: Archive) -> None:
 
 
 def refuse_rivals(archive: Archive) -> list[str]:
-    """Raises ArchiveUnusable if a rival was recorded recently. Returns the older records' names."""
+    """Raises ArchiveUnusable if a second cluster with the same id was recently seen using the
+    archive.
+
+    Returns the older records' names.
+    """
     listed = archive.bucket.listing(_RIVALS)
     records = [one for one in listed if one.name.rpartition("/")[2].isdecimal()]
     if any(one.modified_ms > now_ms() - _RECORD_VALID_MS for one in records):
@@ -48,7 +52,9 @@ def refuse_rivals(archive: Archive) -> list[str]:
 
 
 def watch_for_rivals(archive: Archive) -> None:
-    """Repeats `refuse_rivals` until a rival has had time to notice the archive's last entry."""
+    """Polls `refuse_rivals` long enough for a second cluster with the same id to notice the
+    archive's last entry and report itself.
+    """
     deadline = time.monotonic() + NOTICE_S
     while time.monotonic() < deadline:
         time.sleep(1)

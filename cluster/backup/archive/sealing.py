@@ -36,7 +36,7 @@ _FIND_KEY = (
 
 
 def read_keys(path: Path) -> list[bytes]:
-    """The keys in a file, one on each line, in hex or base64. Raises ConfigError."""
+    """Returns the keys in a file, one on each line, in hex or base64. Raises ConfigError."""
     try:
         if path.stat().st_mode & 0o007 and sys.platform != "win32":  # it has no modes
             raise ConfigError(f"all users may read the key {path}", next_step=f"chmod 600 {path}")
@@ -71,16 +71,18 @@ class Sealer:
 
     @property
     def key_id(self) -> str:
-        """Names the key that encrypts, and tells nothing of it. Empty without a key."""
+        """An id of the encryption key that reveals nothing about the key. Empty without a key."""
         return next(iter(self._ciphers), b"").hex()
 
     def has_keys_of(self, other: Sealer) -> bool:
-        """Whether this sealer can read every object that `other` can read."""
+        """Returns whether this sealer can read every object that `other` can read."""
         own, others = self._ciphers.keys(), other._ciphers.keys()
         return own >= others and bool(own) == bool(others)
 
     def seal(self, name: str, body: bytes, *, compress: bool) -> bytes:
-        """The bytes to store under `name`."""
+        """Returns the bytes to store under `name`: the body, optionally compressed and encrypted,
+        with a header and a checksum.
+        """
         flags = (_COMPRESSED if compress else 0) | (_ENCRYPTED if self._ciphers else 0)
         head = _MAGIC + bytes((FORMAT_VERSION, flags))
         if compress:
@@ -93,7 +95,10 @@ class Sealer:
         return b"".join((head, body, _check(name.encode() + head, body)))
 
     def open(self, name: str, stored: bytes | memoryview) -> memoryview:
-        """The body of an object. Raises ArchiveDamaged, ArchiveUnusable."""
+        """Verifies, decrypts and decompresses a stored object, and returns its body.
+
+        Raises ArchiveDamaged, ArchiveUnusable.
+        """
         head, body = bytes(stored[:_HEAD_BYTES]), memoryview(stored)[_HEAD_BYTES:-_CHECK_BYTES]
         if head[:-2] != _MAGIC or stored[-_CHECK_BYTES:] != _check(name.encode() + head, body):
             raise ArchiveDamaged(f"{name} is damaged: its checksum differs")

@@ -1,4 +1,5 @@
-"""Takes an archive over from the cluster that wrote it: claims a timeline, and waits out leases.
+"""Takes an archive over from the cluster that wrote it: creates a new timeline, and waits until the
+old cluster's write leases expire.
 
 A node announces the length of its lease, and then asks whether a later timeline exists
 (cluster/backup/site/fence.py). A successor creates its timeline, and then reads the announcements.
@@ -32,7 +33,9 @@ def lease_name(timeline: int, lease_ms: int) -> str:
 
 
 def longest_lease_s(archive: Archive, before: int) -> float:
-    """The longest lease that may still run when timeline `before` is claimed; 0 if none."""
+    """Returns the longest write lease that an older cluster may still hold when timeline `before`
+    is created; 0 if none.
+    """
     longest_ms = 0
     for number in range(before - 1, 0, -1):
         listed = archive.bucket.listing(f"{_LEASES}/{number}")
@@ -49,7 +52,8 @@ def supersede(
     say: Callable[[str], None] = lambda text: None,
     lease_s: float = 0.0,
 ) -> float:
-    """Claims `timeline`, and returns when no lease of an earlier timeline runs any more.
+    """Creates `timeline` in the archive, which fences older clusters, and waits until their write
+    leases have expired.
 
     A caller that repeats this must give the same number and cluster id. `lease_s` is a lease that
     the caller knows of, in case the listing is out of date.

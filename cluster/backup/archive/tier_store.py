@@ -1,4 +1,4 @@
-"""Access to the tier's store: its blobs and marks, its id, and the clusters that use it.
+"""Reads and writes the tier's object store: its files, its id, and the clusters registered there.
 
 cluster/tier/DESIGN.md lists the names of its objects.
 """
@@ -53,7 +53,7 @@ START = Position(0, 0)
 
 
 def copy_of(cluster_id: str) -> str:
-    """The name under which the tier knows a second cluster with this id."""
+    """Returns the name under which the tier knows a second cluster with this id."""
     return f"{cluster_id}-copy"
 
 
@@ -78,7 +78,9 @@ class TierStore(Archive):
         return tier_id
 
     def refuse_foreign(self, cluster_id: str) -> None:
-        """Raises ArchiveUnusable if the store has anything but this cluster's own claim."""
+        """Raises ArchiveUnusable unless the store is empty, apart from this cluster's own earlier
+        `claim`.
+        """
         own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
         for one in self.bucket.listing():
             if one.name not in own and not one.name.startswith(INCOMING):
@@ -88,7 +90,7 @@ class TierStore(Archive):
                 )
 
     def check_id(self, tier_id: bytes) -> None:
-        """Raises ArchiveUnusable unless this place is the tier that the log names."""
+        """Raises ArchiveUnusable unless the store has the tier id that the cluster has recorded."""
         step = "give all nodes the same tier.url, and check that a folder is mounted"
         if (found := self._id()) is None:
             step += "; only if the store has lost its objects permanently: quorepo tier refill"
@@ -129,25 +131,27 @@ class TierStore(Archive):
             self.create(name)
 
     def positions(self, cluster_id: str, after: Position = START) -> list[Position]:
-        """The recorded positions of a cluster, the newest last."""
+        """Returns the recorded positions of a cluster, the newest last."""
         listed = self.bucket.listing(f"{POSITIONS}/{cluster_id}", after=after.name(cluster_id))
         found = (_POSITION.fullmatch(one.name.rpartition("/")[2]) for one in listed)
         return sorted(Position(int(one[1]), int(one[2])) for one in found if one)
 
     def has_copy(self, blob: Blob, *, read: bool = False) -> bool:
-        """Whether a copy without a mark has all its pieces; with `read`, also the right bytes."""
+        """Returns whether the store has a complete copy not marked as unreliable; with `read`, also
+        verifies its bytes.
+        """
         copy, lacking = lacking_pieces(self, blob)
         return not lacking and (not read or is_sound(self, blob, copy))
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
-        """Uploads the blob unless the tier has an unmarked copy, and reads it back (rule S2).
+        """Uploads the blob unless the tier has a usable copy, and verifies it by reading (rule S2).
 
         Returns False if the tier has no sound copy and no place has the right bytes.
         """
         return self._put(blob, lambda: upload(self, blob, places))
 
     def put_from(self, source: Archive, blob: Blob) -> bool:
-        """Stores the blob like `put`, from any sound copy in `source`, which may be this tier."""
+        """Uploads the blob like `put`, from any intact copy in `source`, which may be this tier."""
         return self._put(blob, lambda: carry_over(source, self, blob))
 
     def _put(self, blob: Blob, write: Callable[[], bool]) -> bool:

@@ -1,5 +1,8 @@
-"""The timelines of an archive. Only one cluster can create a timeline, and that supersedes all
-timelines before it."""
+"""Lists and creates an archive's timelines: the histories that each restore, recovery or takeover
+begins.
+
+Only one cluster can create a timeline, and that supersedes all timelines before it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def read_timeline(archive: Archive, number: int) -> archive_pb2.Timeline | None:
 
 
 def owner_of(archive: Archive, timeline: int) -> str | None:
-    """The id of the timeline's cluster; None if its record is lost or damaged."""
+    """Returns the id of the timeline's cluster; None if its record is lost or damaged."""
     try:
         record = read_timeline(archive, timeline)
     except ArchiveDamaged:
@@ -26,7 +29,7 @@ def owner_of(archive: Archive, timeline: int) -> str | None:
 
 
 def timeline_numbers(archive: Archive) -> list[int]:
-    """All timelines, oldest first; also those that have a log but lost their record."""
+    """Returns all timelines, oldest first; also those that have a log but lost their record."""
     names = [one.name.rpartition("/")[2] for one in archive.bucket.listing("timelines")]
     numbers = {int(name) for name in (*names, *archive.bucket.folders("log")) if name.isdecimal()}
     # The listing may be out of date.
@@ -36,7 +39,7 @@ def timeline_numbers(archive: Archive) -> list[int]:
 
 
 def groups_of(archive: Archive, number: int) -> list[int]:
-    """The groups of a timeline, by its record and by its logs."""
+    """Returns the groups of a timeline, by its record and by its logs."""
     groups = {int(name) for name in archive.bucket.folders(f"log/{number}") if name.isdecimal()}
     try:
         record = read_timeline(archive, number)
@@ -46,7 +49,10 @@ def groups_of(archive: Archive, number: int) -> list[int]:
 
 
 def claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
-    """Creates the timeline; its cluster may repeat this. Raises ArchiveUnusable for a rival."""
+    """Creates the timeline's record in the archive; idempotent for the same cluster.
+
+    Raises ArchiveUnusable if another cluster has created it.
+    """
     archive.bucket.check_conditional_writes()
     archive.refuse_tier()
     if archive.create(timeline_name(timeline.number), timeline.SerializeToString()):

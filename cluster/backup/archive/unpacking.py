@@ -70,7 +70,7 @@ def plan_packs(
 
 
 def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, ...]:
-    """The LFS file, or the pack and its index under their names in a node's quarantine."""
+    """Returns the LFS file, or the pack and its index under their names in a node's quarantine."""
     if oid := lfs_oid(digest):
         return (folder / f"{oid.hex()}.lfs",)
     return folder / f"{digest.hex()}.pack", folder / f"{digest.hex()}.idx"
@@ -91,7 +91,7 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
 
 
 def disk_bytes(source: Source) -> int:
-    """The space that the fetched files take."""
+    """Returns the space that the fetched files take."""
     return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
 
 

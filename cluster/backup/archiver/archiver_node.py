@@ -1,6 +1,6 @@
 """The archiver's view of its own node: the core's log, the states and the packs on the disk.
 
-Every method blocks, and any thread may call it. Must not know the archive.
+Every method blocks, and any thread may call it.
 """
 
 from __future__ import annotations
@@ -74,7 +74,9 @@ class OwnNode:
         return _call(self._stub.GetStatus, request)
 
     def safeguards(self) -> archive_pb2.Safeguards | None:
-        """Returns the strictest safeguards of all members; None until the core knows them."""
+        """Returns the members' strictest settings for hidden refs and retention; None until the
+        core knows them.
+        """
         known = self.status().safeguards
         return strictest(known.members.values()) if known.members and not known.incomplete else None
 
@@ -103,12 +105,15 @@ class OwnNode:
         return answer.result
 
     def read_index(self, group: int) -> int:
-        """An applied index that includes everything acknowledged before this call."""
+        """Returns an applied index that includes everything acknowledged before this call."""
         request = core_pb2.CoreReadIndexRequest(groups=[group], timeout_ms=_READ_INDEX_TIMEOUT_MS)
         return _call(self._stub.ReadIndex, request).positions[0].index
 
     def entries(self, group: int, first: int, last: int) -> list[Entry] | None:
-        """Applied entries for at most one segment. None: the journal no longer has `first`."""
+        """Returns applied entries for at most one segment.
+
+        None: the journal no longer has `first`.
+        """
         request = archiver_pb2.ReadAppliedRequest(group=group, first_index=first, last_index=last)
         answer = _call(self._stub.ReadApplied, request)
         if answer.gone:
@@ -136,8 +141,11 @@ class OwnNode:
             return function(state)
 
     def replaced_index(self, group: int) -> int:
-        """Returns the index up to which bases may have other rows than the state, because that was
-        accepted or repaired. It is 0 until the voters have confirmed the state."""
+        """Returns the log index up to which archived snapshots are outdated, because the state was
+        salvaged or repaired.
+
+        It is 0 until the voters have confirmed the state.
+        """
         index = read_record(GroupLayout(self._data_dir, group)).base_after
         head = self.read(group, read_head) if index else None
         return index if head is not None and head.trust == Trust.CONFIRMED else 0
@@ -149,8 +157,10 @@ class OwnNode:
 
     @contextlib.contextmanager
     def scratch(self, group: int) -> Iterator[Path]:
-        """An empty private folder, for one thread of the group at a time. The sweep waits while it
-        exists, so make it before copying the state."""
+        """Yields an empty private folder, for one thread of the group at a time.
+
+        The sweep waits while it exists, so make it before copying the state.
+        """
         self._scratch.mkdir(mode=0o700, exist_ok=True)
         folder = self._scratch / str(group)
         try:

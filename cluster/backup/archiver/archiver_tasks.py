@@ -1,4 +1,6 @@
-"""The archiver's threads: two for each group, one that scans the archive, and its probe."""
+"""Runs the archiver's threads: two per group, one that scans the archive, and one that probes
+access to it.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +98,9 @@ class Archiver:
         return self._own_timeline().archive
 
     def leads_directory(self) -> bool:
-        """Whether this node does the work that one node does for all groups."""
+        """Returns whether this node leads the directory group, and so does the backup work that
+        only one node should do.
+        """
         return self._current(self._groups[0]) is not None
 
     def _own_timeline(self) -> OwnTimeline:
@@ -185,7 +189,9 @@ class Archiver:
         return bucket.exists(name) or any(bucket.listing(name.rpartition("/")[0], after=name))
 
     def refresh_survey(self) -> None:
-        """Makes health see a new verification now, and not a minute later."""
+        """Forces a rescan of the archive, so that the health report shows a new verification at
+        once.
+        """
         if scanner := self._scanner:
             scanner.is_outdated = True
 

@@ -1,5 +1,5 @@
-"""The backup of one group during one term of leadership: when to check the archive, when to write a
-base, and when a `backup now` request is complete.
+"""Backs up one group while this node leads it: decides when to check the archive and write a
+snapshot, and when a `backup now` request is complete.
 
 One thread calls `upload`, and another calls `keep_restorable`, so a base delays no segment.
 """
@@ -107,12 +107,16 @@ class LedGroup:
         )
 
     def upload(self) -> None:
-        """Writes the segments and the receipt that are due."""
+        """Uploads the log segments that are due, and a record of the progress (a receipt)."""
         interval_s = 0 if self.view.segment_full else self._config.segment_interval_s
         self._upload.step(self.view.applied_index, interval_s)
 
     def keep_restorable(self, requests: Sequence[archiver_pb2.BackupWish]) -> None:
-        """Checks the archive and writes a base, if due. Then marks the backup requests as done."""
+        """Checks that the archive is complete, and writes a state snapshot (a base), if either is
+        due.
+
+        Then marks the backup requests as done.
+        """
         if self._lost_stored:
             self._node.read(self._log.group, self._forget_unneeded)
 

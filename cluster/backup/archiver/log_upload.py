@@ -1,4 +1,6 @@
-"""Uploads one group's log: purge notes, segments and receipts. Must not know bases."""
+"""Uploads one group's log to the archive: its segments, its purges, and records of the progress
+(receipts).
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,7 @@ class LogUpload:
         self._receipt_index = 0
 
     def step(self, applied_index: int, interval_s: float) -> None:
-        """Writes what is due, unless the last round began less than `interval_s` ago."""
+        """Uploads new entries or a progress record if due, at most once per `interval_s`."""
         now = time.monotonic()
         if now - self._round_at < 0.9 * interval_s:  # a tick may come a little early
             return

@@ -1,5 +1,7 @@
-"""Checks that the archive has what a restore of a group's newest moment needs: a base, the segments
-after it, and their packs. It reads segments, but only looks for packs; a verification reads those.
+"""Checks that the archive has everything needed to restore a group's latest state: a snapshot, the
+log after it, and their packs.
+
+It reads segments, but only looks for packs; a verification reads those.
 """
 
 from __future__ import annotations

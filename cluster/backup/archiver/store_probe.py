@@ -18,7 +18,10 @@ _OVERDUE_S = 5.0
 
 
 class StoreProbe:
-    """Looks for the latest base. One thread calls `step`, which may hang; any may call `result`."""
+    """Tests access to the archive by checking that its latest snapshot is visible.
+
+    One thread calls `step`, which may hang; any may call `result`.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,9 @@ class StoreProbe:
         return self._result
 
     def step(self, view: archiver_pb2.CoreBackup) -> None:
-        """Probes at intervals while the backup is late, and after a failure until a success."""
+        """Probes the archive at intervals while the backup lags, and after a failure until a probe
+        succeeds.
+        """
         groups = [one for one in view.groups.values() if one.progress.base_name]
         is_late = any(one.behind_ms > self._late_ms for one in groups)
         if not groups or not (is_late or self._result.failed):

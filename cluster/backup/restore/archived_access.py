@@ -50,7 +50,9 @@ def place_in(directory: Connection, key: str, path: str) -> Place:
 
 
 def place_of(directory: Connection, scopes: Sequence[str], grants: Iterable[GrantRow]) -> Place:
-    """Returns the place that these grants make, without a creator's grant that does not count."""
+    """Returns the effective roles that these grants give on `scopes`, ignoring a suspended grant of
+    the repository's creator.
+    """
     has_access = has_format(directory, ACCESS_FORMAT)
     suspended = suspended_grants(directory, scopes) if has_access else []
     return Place.of(scopes, (grant for grant in grants if grant not in suspended))

@@ -1,9 +1,9 @@
-"""Completes or undoes the operations that have steps in two groups, when the states of the groups
-end at different steps. rpc/edge/writes/reservations.py and rpc/edge/writes/staged_repositories.py
-define the steps.
+"""Completes or rolls back the operations that span two Raft groups and were half done at the
+restore point.
 
-The storage group decides whether a repository exists. Afterwards every path names a living
-repository, and every living repository has a path.
+rpc/edge/writes/reservations.py and rpc/edge/writes/staged_repositories.py define the steps. The
+storage group decides whether a repository exists. Afterwards every path names a living repository,
+and every living repository has a path.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Completes the restrictions of a repository that appeared just as the directory's log ended.
+"""Restricts access to a restored repository whose grants may be missing, because the directory's
+archived log ends earlier.
 
 A fork, an undeletion and a push that re-creates a path write their grants to the directory first
 (rpc/edge/access/restrictions.py). But each group is archived by itself, so the storage group may
@@ -31,8 +32,9 @@ _CLOCK_SKEW_MS = 60_000  # the groups may have different leaders
 
 
 def late_arrivals(storage: Connection, directory_end_ms: int) -> dict[str, str]:
-    """Maps the repositories that may be newer than the directory, oldest first, to the kind of
-    the transaction that brought their content."""
+    """Returns the repositories that may be newer than the restored directory, oldest first, each
+    with the kind of transaction that filled it.
+    """
     rows = storage.execute(
         "SELECT repository_id, kind FROM transactions AS t JOIN repositories USING (repository_id)"
         " WHERE time_ms >= ?1"
@@ -46,7 +48,9 @@ def late_arrivals(storage: Connection, directory_end_ms: int) -> dict[str, str]:
 def missing_restrictions(
     draft: Draft, storage: Connection, key: str, path: str, kind: str
 ) -> Iterator[Gain]:
-    """Yields the gains that a late arrival's grants should have prevented."""
+    """Yields the roles that users would wrongly gain on a restored repository, because its
+    restricting grants were not archived.
+    """
     directory = draft.directory
     if kind == "undelete":
         source = key

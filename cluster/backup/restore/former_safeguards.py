@@ -1,4 +1,5 @@
-"""Compares a new cluster's configuration with the safeguards of the cluster that it continues.
+"""Checks that a new cluster's settings for hidden refs and retention are as strict as those of the
+cluster that it replaces.
 
 The only member of a new cluster has nobody to learn them from (cluster/members/safeguards.py). With
 a laxer configuration, it would show hidden refs to every reader and delete data early.
@@ -19,7 +20,9 @@ from quorepo.storage.errors import Rejected
 
 
 def archived_safeguards(directory: ArchivedLog, time_ms: float = math.inf) -> Safeguards:
-    """Returns what the last intact base up to a Unix time records; empty if it records nothing."""
+    """Returns the settings for hidden refs and retention from the last intact snapshot up to a Unix
+    time; empty if it has none.
+    """
     for stamp in reversed(directory.bases()):
         if stamp.made_ms <= time_ms:
             with contextlib.suppress(ArchiveDamaged):  # a restore uses the base before it, too
@@ -28,7 +31,9 @@ def archived_safeguards(directory: ArchivedLog, time_ms: float = math.inf) -> Sa
 
 
 def laxer_settings(own: Safeguards, former: Iterable[Safeguards]) -> dict[str, object]:
-    """Returns the keys in which `own` hides or keeps less, each with the value that it needs."""
+    """Returns the settings in which `own` hides fewer refs or retains less data than `former`, each
+    with the required value.
+    """
     needed = strictest([own, *former])
     # A prefix also hides what a longer one does.
     own_prefixes = tuple(f"{prefix}/" for prefix in own.hidden_refs)
@@ -49,7 +54,7 @@ def setting_lines(settings: Mapping[str, object]) -> list[str]:
 
 
 def refuse_laxer(settings: Mapping[str, object]) -> None:
-    """Raises Rejected if `laxer_settings` has found any."""
+    """Raises Rejected if any setting is less strict than before; see `laxer_settings`."""
     if settings:
         what = "this configuration would show hidden refs or delete data earlier, because it lacks:"
         raise Rejected(

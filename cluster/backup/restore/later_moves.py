@@ -1,4 +1,5 @@
-"""Follows a folder's settings through the moves that a full restore undoes.
+"""Tracks folder moves made after the restore point, to match restored access settings with their
+later versions.
 
 A move removes the old folder's settings, but revokes nothing. So a restored setting is compared
 with its successor in the new folder. Knows only the moves that the history still has.
@@ -42,7 +43,9 @@ class LaterMoves:
                         move.revoked.add(subject)
 
     def last_scope(self, scope: str) -> str:
-        """Returns the scope whose callback decides for a restored scope's repositories."""
+        """Returns where a restored folder's repositories have finally moved, and so whose callback
+        applies to them.
+        """
         return _followed(scope, self._emptied)[-1]
 
     def scopes(self, scope: str) -> list[str]:
@@ -50,7 +53,7 @@ class LaterMoves:
         return _followed(scope, self._begun)
 
     def roles_before(self, subject: str, roles: dict[str, str]) -> dict[str, str]:
-        """Returns a subject's later roles by scope, with those of new folders on the old ones."""
+        """Translates a subject's later roles to the restored folder names, by undoing the moves."""
         for source, target, revoked in reversed(self._emptied):
             if subject not in revoked:
                 inside = (scope for scope in roles if scope.startswith(target))
@@ -58,7 +61,7 @@ class LaterMoves:
         return roles
 
     def is_same_binding(self, then: bytes, later: bytes) -> bool:
-        """Returns whether two records of a binding differ only by the moves."""
+        """Returns whether two versions of a binding are equal apart from moved folders."""
 
         def moved(record: bytes) -> Binding:
             binding = Binding.FromString(record)
@@ -68,7 +71,7 @@ class LaterMoves:
         return bool(self._begun and later) and moved(then) == moved(later)
 
     def unmoved_webhook(self, then: bytes, later: bytes) -> bytes:
-        """Returns a webhook's later record with the folders that it had been on when restored."""
+        """Returns a webhook's later record, with the folders that it had at the restore point."""
         if not self._begun:
             return later
         stored = StoredWebhook.FromString(later)

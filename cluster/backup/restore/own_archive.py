@@ -1,4 +1,4 @@
-"""Sets a restored cluster up in the archive that its own backup.url names."""
+"""Creates a restored cluster's timeline in the archive at its own backup.url."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class OwnArchive:
         supersede(own, record, say, self._lease_s if self.supersedes else 0.0)
 
     def refuse_overtaken(self, number: int) -> None:
-        """Raises Rejected if a rival that started later has superseded the claimed timeline."""
+        """Raises Rejected if another cluster has since created a later timeline in the archive."""
         own = Archive.open(self._url, self._key_file) if self._url else None
         if own and own.bucket.exists(timeline_name(number + 1)):
             rival = owner_of(own, number + 1) or ""

@@ -1,4 +1,5 @@
-"""Sets a restored cluster up in the tier that its own tier.url names.
+"""Registers a restored cluster in the tier at its own tier.url, and uploads the files that the tier
+lacks.
 
 cluster/tier/DESIGN.md has the rules. Only `fill` writes.
 """
@@ -65,7 +66,9 @@ class OwnTier:
         self.location, self.is_new = self._store.bucket.url.location, self.tier_id is None
 
     def is_used_by(self, plan: Plan) -> bool:
-        """Whether the restored cluster has this tier. Raises Rejected for a foreign tier.
+        """Returns whether the restored cluster has this tier.
+
+        Raises Rejected for a foreign tier.
 
         The moment may lie before `tier enable`, or before the loss of an earlier tier.
         """
@@ -90,14 +93,19 @@ class OwnTier:
         return True
 
     def lacking(self, plan: Plan) -> set[bytes]:
-        """The stored files without a whole, unmarked copy in the tier."""
+        """Returns the files that the restored state expects in the tier, but that have no complete,
+        usable copy there.
+        """
         return _lacking(self._store, plan)
 
     def fill(
         self, plan: Plan, archive: Archive | None, folder: Path, advance: Callable[[int, int], None]
     ) -> set[bytes]:
-        """Gives the tier and the new cluster's `archive` a copy of each stored file (rule S3),
-        through `folder`. Returns the files that neither the source nor the tier can give."""
+        """Uploads each cold file that the tier or the new cluster's `archive` lacks (rule S3),
+        using `folder` as scratch space.
+
+        Returns the files that neither the source nor the tier can give.
+        """
         if self.tier_id is None:
             self.tier_id = self._store.claim(self._own_clusters[-1])
         self._store.register(self._own_clusters[-1])  # before the listing: rule D3
@@ -116,7 +124,9 @@ class OwnTier:
         return failed
 
     def refuse_forgotten(self) -> None:
-        """Raises Rejected if an expiry may have passed this restore since `fill`."""
+        """Raises Rejected if the tier has unregistered the new cluster since `fill`, so that
+        `tier expire` may have deleted its files.
+        """
         if (own := self._own_clusters[-1]) not in self._store.clusters():
             raise Rejected(
                 f"the tier has forgotten the new cluster {own}", next_step="run this again"

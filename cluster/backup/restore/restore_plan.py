@@ -163,7 +163,7 @@ class Plan:
         return min((end for end in ends if end is not None), default=None)
 
     def damaged(self, lost: Mapping[bytes, str]) -> dict[str, str]:
-        """The paths of the repositories that need a lost pack, each with a pack's fault."""
+        """Returns the paths of the repositories that need a lost pack, each with a pack's fault."""
         query = (
             "SELECT coalesce(deleted_path, repository_id) || ' (deleted)' FROM repositories"
             " WHERE repository_id = ?"
@@ -179,7 +179,9 @@ class Plan:
         return damaged
 
     def last_whole_ms(self, lost: Mapping[bytes, str]) -> int | None:
-        """The last moment before the missing entries and packs, if the archive reaches that far."""
+        """Returns the last time that can be restored without missing entries or packs; None if the
+        archive does not reach back that far.
+        """
         ends = [one.known_until_ms or 0 for one in self.groups.values() if one.missing]
         for state in self.draft.storage.values():
             for table in ("packs", "removed_packs"):

@@ -1,5 +1,7 @@
-"""Applies to a restored directory the revocations that came after the restored moment. It never
-widens a permission."""
+"""Reapplies the access revocations made after the restore point, so that they stay in effect.
+
+It never widens a permission.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,9 @@ class Narrowing(NamedTuple):
 
 
 class Carried(NamedTuple):
-    """What a restore took over from later states, and the rules that it did not."""
+    """The later revocations and restrictions that a restore reapplied, and the later rules that it
+    lost.
+    """
 
     revoked: list[str]
     restricted: list[Restriction]
@@ -71,7 +75,8 @@ class Carried(NamedTuple):
 def carry_revocations(
     draft: Draft, ends: Sequence[tuple[Connection, Iterable[Connection]]], narrowing: Narrowing
 ) -> Carried:
-    """Applies later revocations and withdrawals to the restored directory.
+    """Reapplies to the restored directory the revocations, and the moves into more restricted
+    folders, made after the restore point.
 
     `ends` has newer scratch states of any timelines: each a directory and its storage groups.
     """

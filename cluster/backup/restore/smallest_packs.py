@@ -1,4 +1,4 @@
-"""Merges the smallest packs of a repository that comes back as very many parts.
+"""Merges the smallest packs of a restored repository that has too many packs to open at once.
 
 A clone or a consolidation has all packs of its repository open at once. With tens of thousands of
 parts, neither would ever succeed on the restored node.

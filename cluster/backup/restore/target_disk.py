@@ -157,7 +157,9 @@ class TargetDisk:
             )
 
     def found(self, cluster_id: str) -> log_pb2.Configuration:
-        """Makes the directory a new replica without a state, the only voter of the cluster."""
+        """Resets the data directory to a new replica without a state, as the only voter of the new
+        cluster.
+        """
         for name in _OLD_FOLDERS:
             if (self.data_dir / name).exists():
                 shutil.rmtree(self.data_dir / name)

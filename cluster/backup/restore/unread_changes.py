@@ -1,4 +1,6 @@
-"""Names the changes of access in the part of a log that only another release can apply."""
+"""Lists the possible access revocations in the part of an archived log that this release cannot
+apply.
+"""
 
 from __future__ import annotations
 

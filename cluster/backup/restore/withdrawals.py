@@ -1,4 +1,6 @@
-"""Keeps a repository withdrawn when a full restore takes it back to a more open folder."""
+"""Keeps a repository's access restricted when a full restore moves it back to a folder that more
+users can access.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ class Restriction(NamedTuple):
 
 
 def keep_withdrawn(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
-    """Lowers each role that undoing a move would raise, except those of the admins of `/`."""
+    """Adds grants so that undoing a move raises nobody's role, except for the admins of `/`."""
     directory, added = draft.directory, {}
     admins = set(admins_on(directory, ("/",)))
     for key, path, last_path, last in moves:
@@ -76,7 +78,9 @@ def _as_if_named(directory: Connection, key: str, path: str) -> Iterator[None]:
 
 
 def lost_rules(own: Connection, later: Connection, moves: Sequence[Move]) -> Iterator[str]:
-    """Describes the rules and callbacks that were set later, or that a repository moved under."""
+    """Describes the rules and callbacks that the restore loses: those set later, or inherited
+    through a later move.
+    """
     query = f"SELECT DISTINCT scope FROM policies WHERE kind IN ('{RULE}', '{CALLBACK}')"  # noqa: S608
     scopes = [scope for (scope,) in later.execute(query)]
     for scope, what, _ in rules_in(later, scopes) - rules_in(own, scopes):

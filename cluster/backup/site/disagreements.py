@@ -19,7 +19,7 @@ from quorepo.cluster.members.lost_majority import Survivor
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Side:
-    """One of two compared logs."""
+    """The source of one of two compared logs: a node's disk or the archive."""
 
     node: str | None  # None: the archive
     data_dir: str | None
@@ -28,7 +28,10 @@ class Side:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Disagreement:
-    """Two logs of a group that are not known to have one history. See `histories.Comparison`."""
+    """Two logs of a group that have diverged, or cannot be shown to agree.
+
+    See `histories.Comparison`.
+    """
 
     group: int
     relation: Relation
@@ -93,7 +96,7 @@ def find_disagreements(
 def different_from_first(
     survivors: Sequence[Survivor], disagreements: Sequence[Disagreement]
 ) -> list[Survivor]:
-    """Returns the survivors that have another history than the first, in any group."""
+    """Returns the survivors whose log has diverged from the first survivor's, in any group."""
     own = [one for one in disagreements if one.concerns(survivors[0])]
     return [
         survivor

@@ -1,4 +1,5 @@
-"""The conditions under which a recovery may end a log before an entry that cannot be applied.
+"""Checks whether a recovery may truncate a log at an entry that cannot be applied, without losing
+an acknowledged write.
 
 A node acknowledges an entry only after it has applied it. So if no node has, then neither that
 entry nor a later one of its group was acknowledged. But a node of another release may have applied
@@ -63,7 +64,10 @@ def check_drop(cuts: Cuts, survivors: Sequence[Survivor], lost: Collection[str])
 
 
 def check_archive(log: ArchivedLog, failing: FailingEntry) -> None:
-    """Raises Rejected unless the archive ends before a failing entry. It has only applied ones."""
+    """Raises Rejected unless the archived log ends before the entry that fails to apply.
+
+    The archive holds only entries that a node has applied.
+    """
     index = failing.index
     with contextlib.closing(log.walk(index - 1)) as segments:
         found = next(segments, None)
@@ -98,7 +102,9 @@ def dropped_changes(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Pending]:
 
 
 def without_dropped(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Survivor]:
-    """Returns the survivors with their logs as they count once the failing entries are dropped."""
+    """Returns the survivors with their log summaries truncated before the entries that fail to
+    apply.
+    """
     shortened = []
     for survivor in survivors:
         trails = dict(survivor.trails)

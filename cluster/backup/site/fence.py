@@ -71,11 +71,13 @@ class Fence:
 
     @property
     def superseded_by(self) -> int:
-        """The later timeline; 0 if none is known."""
+        """The number of the timeline that has taken over from this cluster; 0 if none is known."""
         return self._fence_record.superseded_by
 
     def lease_problem(self) -> str:
-        """Why the node lacks the lease that it needs; empty if it does not."""
+        """Returns why this node has no valid write lease from the archive; "" if it has one, or
+        needs none.
+        """
         if not self._lease_s or self._clock() < self._confirmed + self._lease_s:
             return ""
         return self._failure or "the archive does not answer in time"
@@ -87,7 +89,9 @@ class Fence:
             condition.lease_problem = self.lease_problem()
 
     def obstacle(self) -> Unavailable | None:
-        """Why no write may begin or be acknowledged now."""
+        """Returns the error for writes if this cluster is superseded or its lease has expired;
+        otherwise None.
+        """
         if self.superseded_by:
             return superseded_error(self.superseded_by)
         if self.lease_problem():  # it names the store, which is not for every client to see
@@ -139,7 +143,7 @@ class Fence:
             stop.wait(_FIRST_INTERVAL_S if self._is_starting() else interval_s)
 
     def ask(self) -> None:
-        """Asks the archive once. Blocks."""
+        """Checks the archive once for a takeover by another cluster. Blocks."""
         assert self._ask is not None
         asked = self._clock()
         try:

@@ -1,4 +1,5 @@
-"""Joins a survivor's state, the archive's log and the survivor's tail into one scratch state.
+"""Builds the most complete state for a takeover, from a survivor's state, the archived log, and the
+survivor's unapplied entries.
 
 The archive holds only committed entries, so it wins. The tail stays where it continues the archive,
 because it may have been acknowledged. A tail that contradicts a committed entry never was.
@@ -88,8 +89,11 @@ class LongestLog(ScratchState):
         super().close()
 
     def join(self) -> LogExtension:
-        """Applies all entries, or those before one of the tail that fails; see `failing`. Raises
-        Rejected if an archived entry fails."""
+        """Replays the archived log and then the survivor's remaining entries, stopping before one
+        of the latter that fails; see `failing`.
+
+        Raises Rejected if an archived entry fails.
+        """
         extension, log, start = LogExtension(self.position.group), self._log, self._agreed
         # Listed first: a receipt that the old site writes during the walk would look like a loss.
         receipts, bases = (log.receipts(start), log.bases()) if log else ([], [])

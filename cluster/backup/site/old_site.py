@@ -62,7 +62,9 @@ class OldSite:
 
     @property
     def leaders(self) -> list[str]:
-        """The leaders that a voter knows of, unless that voter is fenced."""
+        """Returns the leaders that the old cluster's voters report, ignoring voters that know they
+        are superseded.
+        """
         return sorted(
             {
                 group.leader

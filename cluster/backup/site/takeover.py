@@ -166,7 +166,9 @@ class Takeover:
             _remove(folder)
 
     def check(self, report: Report) -> None:
-        """Raises Rejected if the takeover of a `preview` needs more from the operator."""
+        """Raises Rejected if the report of `preview` shows a risk that the operator has not yet
+        accepted.
+        """
         if self.is_prepared:
             return
         if self._settings.drops_failing:
@@ -185,8 +187,11 @@ class Takeover:
             refuse_laxer(report["laxer_settings"])
 
     def furthest(self, report: Report) -> Survivor:
-        """Returns the disk with the longest log, among those that do not differ from the survivor's
-        in a `preview`. Raises Rejected if none is the longest in every group."""
+        """Returns the survivor with the longest log, among those that have not diverged from this
+        node's according to `preview`.
+
+        Raises Rejected if none is the longest in every group.
+        """
         if self.is_prepared:
             return self._survivor
         disagreements = [Disagreement.from_report(one) for one in report["disagreements"]]
@@ -222,7 +227,10 @@ class Takeover:
         return [group for group in self.logs if group not in foreign]
 
     def claim(self, say: Callable[[str], None]) -> None:
-        """Supersedes the old cluster. Raises the errors of `supersede`."""
+        """Fences the old cluster, by creating the next timeline in the archive.
+
+        Raises the errors of `supersede`.
+        """
         self._record.save(self._data_dir)
         failpoint("recover.after_begin")
         if self._archive is None:

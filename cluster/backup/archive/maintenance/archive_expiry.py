@@ -92,7 +92,8 @@ class ExpiryPlan:
 
 
 def silence_ms(archive: Archive, now_ms: int) -> int:
-    """Returns how long the archive's next receipt has been overdue at `now_ms`.
+    """Returns for how long the backup has recorded no progress, beyond the normal interval between
+    receipts.
 
     That time must not count toward the retention period. Either the caller's clock is ahead, or
     the cluster or its backup is down, and the archive is all that is left.

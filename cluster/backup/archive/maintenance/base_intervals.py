@@ -1,4 +1,6 @@
-"""Replays an archived log from each base to the next, and lists the packs of each interval."""
+"""Replays an archived log from each state snapshot (base) to the next, and lists the packs needed
+in each interval.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +102,8 @@ def base_intervals(
     *,
     compare_rows: bool = True,
 ) -> Iterator[BaseInterval]:
-    """Replays the log from each base to the next, and yields the findings of each interval.
+    """Replays the log from each state snapshot (base) to the next, and yields the result of each
+    interval.
 
     The scratch folder holds at most two states at a time.
     """

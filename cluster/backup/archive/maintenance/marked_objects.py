@@ -1,4 +1,4 @@
-"""Lists and deletes the stored copies of packs, LFS files and bases' files.
+"""Lists and deletes the archived copies of packs, LFS files and state snapshots.
 
 A *copy* is one upload of such a file, stored in pieces named `<digest>.<copy>.<piece>`. Callers
 must mark a copy before they delete it. A writer never relies on a marked copy, and uploads another
@@ -17,7 +17,10 @@ COPY = re.compile(r"(?:packs|lfs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[
 
 
 def listed_copies(archive: Archive, *kinds: str) -> dict[str, list[Listed]]:
-    """Returns the pieces of each copy in these folders. Ignores objects with other names."""
+    """Lists the archived files in these folders, as the objects (pieces) of each copy by its name.
+
+    Ignores objects with other names.
+    """
     copies: dict[str, list[Listed]] = {}
     for one in itertools.chain.from_iterable(map(archive.bucket.listing, kinds)):
         copy, _, piece = one.name.rpartition(".")

@@ -86,7 +86,9 @@ def overview(archive: Archive) -> Overview:
 
 
 def paths_at(archive: Archive, moment: Moment, scratch: Path) -> tuple[dict[str, str], str]:
-    """The repository id of each path, and why later changes may be missing."""
+    """Returns the repository id of each path at a point in time, and the reason if later changes
+    may be missing.
+    """
     log = ArchivedLog(archive, timeline_at(archive, moment), GROUP_DIRECTORY)
     refuse_too_old(archive, log.timeline, moment)
     purged = archive.purged()

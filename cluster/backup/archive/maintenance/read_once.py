@@ -1,4 +1,4 @@
-"""An archive that asks the store for each segment once, for work that walks the log many times."""
+"""Caches an archive's log segments locally, for work that reads the log many times."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ class ReadOnce(Archive):
         return found
 
     def holdings(self) -> tuple[set[tuple[str, bytes]], list[str]]:
-        """Returns every (repository id, pack) that ever existed, and the faults of bad bases.
+        """Returns every (repository id, pack) that ever existed in the archive, and the errors of
+        damaged snapshots.
 
         The first call replays every log, because a fork may have lived between two bases. A later
         call continues at the newest base.

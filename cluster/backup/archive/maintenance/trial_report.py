@@ -80,7 +80,9 @@ class Report:
 
 
 def record_report(archive: Archive, report: Report) -> None:
-    """Marks the damaged objects, so that the next base does without them, and stores the report."""
+    """Marks the damaged objects, so that the next snapshot does not rely on them, and stores the
+    report.
+    """
     for name in sorted(report.damaged):
         archive.mark(name, "damaged")
     document = report.document()
@@ -90,7 +92,9 @@ def record_report(archive: Archive, report: Report) -> None:
 
 
 def verification_times(archive: Archive) -> list[tuple[int, str]]:
-    """The Unix time in ms and the name of each record, oldest first."""
+    """Returns the Unix time in ms and the object name of each stored verification report, oldest
+    first.
+    """
     names = (_NAME.fullmatch(one.name) for one in archive.bucket.listing(VERIFICATIONS))
     return sorted((int(name[1]), name[0]) for name in names if name)
 
