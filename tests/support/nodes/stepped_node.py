@@ -22,6 +22,7 @@ from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.edge.background import JobRunner
 from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.wiring.edge import Edge
 from quorepo.rpc.node import archiver_main, core_main, edge_main
 from quorepo.storage.processes.process import shared_file
@@ -60,7 +61,8 @@ def _as_job(name, function, *arguments):
 
 
 def _wait(loop, step, *arguments):
-    return asyncio.run_coroutine_threadsafe(step(*arguments), loop).result(PATIENCE_S)
+    with as_node():  # as `JobRunner` runs a step
+        return asyncio.run_coroutine_threadsafe(step(*arguments), loop).result(PATIENCE_S)
 
 
 class SteppedNode:
