@@ -1,7 +1,7 @@
 """Finds the ancestors of some commits on demand.
 
 A forge asks for many commits whether one branch contains them. Each query resumes the walk where
-the last query stopped. Must not know callers or time limits.
+the last query stopped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Ancestors:
     def find(
         self, oid: bytes, get: Callable[[bytes], Commit], spend: Callable[[], None]
     ) -> bool | None:
-        """Whether the tips reach the commit `oid`; None while another thread is walking.
+        """Returns whether the tips reach the commit `oid`; None while another thread is walking.
 
         Raises what `get` and `spend` raise; `spend` is called before each step. The next call
         resumes the walk.

@@ -84,7 +84,9 @@ class Caches:
         self.ancestors: dict[bytes, Ancestors] = {}
 
     def make_room(self, entries: int) -> None:
-        """Counts what is about to be added to `trees` or `lookups`, and empties them if full."""
+        """Counts the entries that are about to be added to the caches `trees` and `lookups`, and
+        clears both if they are full.
+        """
         if self.tree_entries > _TREE_ENTRIES_CACHED_MAX:
             self.trees, self.lookups, self.tree_entries = {}, {}, 0
         self.tree_entries += entries
@@ -127,21 +129,25 @@ class History:
         self._findall = named_entry_pattern(self.hash_bytes).findall
 
     def read(self, oid: bytes) -> tuple[int, bytes]:
-        """Type and content of a tree or a blob. Raises NotFound, CorruptPack."""
+        """Returns the type and content of a tree or a blob. Raises NotFound, CorruptPack."""
         return (TREE, b"") if oid == self.empty_tree else whole(self.objects, oid)
 
     def size(self, oid: bytes) -> int:
-        """The bytes of a tree or a blob. Raises NotFound, CorruptPack."""
+        """Returns the size of a tree or a blob, in bytes. Raises NotFound, CorruptPack."""
         return 0 if oid == self.empty_tree else self.objects.object_size(oid)
 
     def including(self, tree: UnstoredTree | None) -> History:
-        """Returns a reader that also has the objects of `tree`, and what is left of the budget."""
+        """Returns a reader that can also read the objects of the unstored `tree`, and that
+        continues with the remaining budget.
+        """
         if tree is None:
             return self
         return _Including(self.objects, tree, None if self._left is None else int(self._left))
 
     def need_graph(self) -> None:
-        """Raises TooMuchWork when the commit graph would have to be made first."""
+        """Raises TooMuchWork if the query has a budget and the commit graph would have to be built
+        first.
+        """
         if self._left is not None and not has_commit_graphs(self.objects):
             raise TooMuchWork
 
@@ -168,25 +174,31 @@ class History:
             raise TooMuchWork
 
     def hold(self, size: int) -> None:
-        """Counts memory before it is allocated, except in a worker. Raises TooMuchWork."""
+        """Charges the budget for `size` bytes of memory before they are allocated, except in a
+        worker. Raises TooMuchWork.
+        """
         if self._is_bounded:
             self.spend(size / _HELD_BYTES_PER_STEP)
 
     def hold_rows(self, entries: Tree, prefix: bytes) -> None:
-        """Counts the memory of a list with the path of each entry. Raises TooMuchWork."""
+        """Charges the budget for the memory of a list that has the full path of each of these tree
+        entries. Raises TooMuchWork.
+        """
         if self._is_bounded:
             self.hold(len(entries) * (len(prefix) + _ROW_BYTES) + sum(map(len, entries)))
 
     def commit(self, oid: bytes) -> Commit:
-        """Tree, parents and date of a commit. Raises NotFound, CorruptPack."""
+        """Returns a commit's tree, parents and date. Raises NotFound, CorruptPack."""
         return self.reader.get(oid)
 
     def leads_to(self, descendant: bytes, ancestor: bytes) -> bool:
-        """Whether a commit reaches another one, or is it. Raises NotFound, CorruptPack."""
+        """Returns whether `ancestor` is reachable from `descendant`, or equal to it. Raises
+        NotFound, CorruptPack.
+        """
         return self.any_leads_to(descendant, lambda: [descendant], ancestor)
 
     def any_leads_to(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
-        """Whether any of `tips` reaches `ancestor`.
+        """Returns whether any of `tips` reaches `ancestor`.
 
         The next query with this `key` resumes the walk, so the key must stand for exactly these
         `tips`.
@@ -204,7 +216,9 @@ class History:
         return bool(found)
 
     def parents_of(self, oid: bytes) -> tuple[bytes, ...]:
-        """The parents of one commit, without the commit graph. Raises NotFound, CorruptPack."""
+        """Returns the parents of one commit, without the commit graph. Raises NotFound,
+        CorruptPack.
+        """
         known = self._caches.commits.get(oid)
         if known is not None:
             return known.parents
@@ -216,7 +230,7 @@ class History:
         return (self._caches.commits.get(oid) or read_commit(self.objects, oid)).date
 
     def tree(self, oid: bytes | None) -> Tree:
-        """The entries of a tree; none for None. Raises NotFound, InvalidArgument."""
+        """Returns the entries of a tree; none for None. Raises NotFound, InvalidArgument."""
         if oid is None:
             return _EMPTY
         caches = self._caches
@@ -233,11 +247,13 @@ class History:
         return tree
 
     def is_wide(self, tree: bytes) -> bool:
-        """Whether this process should not parse a tree to find a name in it."""
+        """Returns whether a tree is too large for this process to parse just to look up a name."""
         return self._is_bounded and tree not in self._caches.trees and self.size(tree) > _WIDE_BYTES
 
     def child(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
-        """Like `named`, but parses and caches the tree for later lookups, unless it is wide."""
+        """Looks up a name in a tree like `named`, but parses and caches the tree for later lookups,
+        unless it is too large.
+        """
         known = self._caches.trees.get(tree)
         if known is not None:
             return known.get(name)
@@ -252,12 +268,14 @@ class History:
         return self.named(tree, name)
 
     def expect(self, paths: Collection[bytes]) -> None:
-        """Announces paths that will be looked up, so that a worker finds all their names in a wide
-        tree in one job."""
+        """Declares the paths that will be looked up, so that one worker job can find all their
+        names in a very large tree.
+        """
         self._expected = paths
 
     def named(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
-        """(mode, id) of the entry of that name in one tree. Raises NotFound, InvalidArgument.
+        """Returns (mode, id) of the entry with that name in one tree, or None. Raises NotFound,
+        InvalidArgument.
 
         A tree that is not cached is searched for the name, not parsed entry by entry.
         """
@@ -287,7 +305,7 @@ class History:
         return known[name]
 
     def entry(self, tree: bytes | None, components: list[bytes]) -> tuple[bytes, bytes] | None:
-        """(mode, id) of what lies at a path below a tree; None when nothing does."""
+        """Returns (mode, id) of the entry at a path below a tree, or None."""
         self.hold(_LOOKUP_BYTES * len(components))
         found = None if tree is None else (b"40000", tree)
         for component in components:
@@ -297,7 +315,9 @@ class History:
         return found
 
     def found_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
-        """Like `entry`, but by `named`: for walks, which need one entry of many versions."""
+        """Looks up a path like `entry`, but without caching the trees; it suits walks, which need
+        one entry from many versions of a tree.
+        """
         found: tuple[bytes, bytes] | None = (b"40000", tree)
         names = path.split(b"/")
         self.hold(_LOOKUP_BYTES * len(names))
@@ -341,7 +361,7 @@ class History:
         return False
 
     def blob(self, oid: bytes) -> bytes:
-        """The content of a blob. Raises NotFound, InvalidArgument."""
+        """Returns the content of a blob. Raises NotFound, InvalidArgument."""
         kind, content = self.read(oid)
         if kind != BLOB:
             raise self.wrong_kind(oid, kind, BLOB)
@@ -355,8 +375,9 @@ class History:
         return content
 
     def kept[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
-        """Returns what blame has found out about a version of a file, from the cache or from
-        `compute`. The next blame of that file passes mostly the same versions."""
+        """Returns blame's cached result for a version of a file, or computes and caches it. The
+        next blame of that file passes mostly the same versions.
+        """
         found = self.recalled(key)
         if found is None:
             found = compute()
@@ -368,7 +389,9 @@ class History:
         return self._caches.versions.get(key)
 
     def keep(self, key: Hashable, found: list[Any], items: int) -> None:
-        """Caches a result that takes as much memory as `items` hunks, about 130 bytes each."""
+        """Caches a result under `key`; `items` is its memory size in units of one hunk, about 130
+        bytes.
+        """
         cache = self._caches.versions
         if cache.items_held > _VERSION_ITEMS_CACHED_MAX:
             cache.clear()
@@ -377,7 +400,8 @@ class History:
         cache.items_held += items + 2  # the key takes as much memory as two
 
     def plain_size(self, oid: bytes) -> int | None:
-        """Returns the size of a blob if `note_plain` has cached it; else None."""
+        """Returns the cached size of a blob that is known not to be an LFS
+        pointer; otherwise None."""
         return self._caches.plain_sizes.get(oid)
 
     def note_plain(self, oid: bytes, size: int) -> None:
@@ -419,13 +443,14 @@ class History:
         return oid, bytes.fromhex(start[5:].decode("ascii"))
 
     def wrong_kind(self, oid: bytes, kind: int, wanted: int) -> InvalidArgument:
-        """The error for an object that is something else."""
+        """Returns the error for an object whose type is not the wanted one."""
         have, want = (TYPE_NAMES[number].decode() for number in (kind, wanted))
         return InvalidArgument(f"object {oid.hex()} is a {have}, not a {want}")
 
     def need(self, oid: bytes) -> None:
-        """Checks an id that a caller gave. Raises NotFound when the revision does not have the
-        object, or when no ref that counts for this caller reached it."""
+        """Raises NotFound unless the caller may read this object by its id: the revision must have
+        it, and a ref that counts for this caller must have reached it.
+        """
         if not self.nameable([oid]):
             raise NotFound(f"object {oid.hex()} does not exist")
 
@@ -453,18 +478,19 @@ class _Including(History):
 
 
 def is_folder(mode: bytes) -> bool:
-    """Whether a tree's entry of this mode is a tree."""
+    """Returns whether a tree's entry of this mode is a tree."""
     return KIND_OF[mode] == TREE
 
 
 def is_gitlink(mode: bytes) -> bool:
-    """Whether a tree's entry of this mode names a commit of a submodule."""
+    """Returns whether a tree's entry of this mode names a commit of a submodule."""
     return KIND_OF[mode] == COMMIT
 
 
 @functools.lru_cache(maxsize=64)
 def mode_number(mode: bytes) -> int:
-    """The mode as git reads it (cache.h, canon_mode()): old trees have 0100664 for 0100644."""
+    """Returns the mode as git reads it (cache.h, canon_mode()): old trees have
+    0100664 for 0100644."""
     number = int(mode, 8)
     if number & 0o170000 == 0o100000:
         return 0o100755 if number & 0o100 else 0o100644

@@ -29,7 +29,7 @@ _MISLEADING = re.compile(
 
 
 def too_large(cause: str, limit: str) -> LimitExceeded:
-    """The refusal of a patch that would be incomplete."""
+    """Returns the error for a patch that exceeds a limit, and would otherwise be incomplete."""
     return LimitExceeded(
         f"{cause} exceeds {limit}",
         limit=limit,
@@ -38,7 +38,9 @@ def too_large(cause: str, limit: str) -> LimitExceeded:
 
 
 def series(history: History, base: bytes, head: bytes) -> list[bytes]:
-    """The commits that `base` lacks, parents first and without merges. Raises LimitExceeded."""
+    """Returns the commits that `head` has and `base` lacks, parents first and without merges.
+    Raises LimitExceeded.
+    """
     query = LogQuery((head,), (base,), topological=True, parents_max=1)
     found = Log(query, 0, _MAILS_MAX).answer(history)
     if found.more:
@@ -49,7 +51,8 @@ def series(history: History, base: bytes, head: bytes) -> list[bytes]:
 def mails_omit_changes(
     history: History, base: bytes, head: bytes, merged: UnstoredTree | None
 ) -> bool:
-    """Whether a merge of `head` into `base` may make changes that the mails of `series` lack.
+    """Returns whether a merge of `head` into `base` may make changes that the mails of `series`
+    lack.
 
     The mails omit merge commits. Without those there is one merge base, and only a rename in `base`
     can take a change to another path of the result `merged`.
@@ -68,7 +71,7 @@ def mails_omit_changes(
 
 
 def mail_head(history: History, commit: bytes, number: int, count: int) -> bytes:
-    """All of a commit's mail that comes before the diff."""
+    """Returns the part of a commit's mail that comes before the diff."""
     fields = fields_of(history.objects.get(commit)[1], b"")
     name, body = fields[b"an"], fields[b"b"].rstrip()
     if re.search(rb'[][()@,;:\\".]', name):
@@ -89,7 +92,7 @@ def mail_head(history: History, commit: bytes, number: int, count: int) -> bytes
 
 
 def whole_diff(history: History, comparison: Comparison, *, with_binary: bool) -> Iterator[bytes]:
-    """The patch of each file. Raises LimitExceeded."""
+    """Yields the patch of each file. Raises LimitExceeded."""
     changes, truncated_by = comparison.changes(history)
     if truncated_by:
         raise too_large("the number of changed files", truncated_by)

@@ -1,4 +1,4 @@
-"""The queries about history whose answers fit into one message.
+"""The history queries whose results fit into one message, such as a page of a log.
 
 The edge answers a small query itself and sends a large query to a worker. Limits are fields
 of a query, named like their keys in [api]; an answer that was cut names that key.
@@ -328,7 +328,9 @@ class Comparison(Struct):
         return Attributes(history, self.new) if self.applies_attributes else None
 
     def changes(self, history: History) -> tuple[list[Change], str]:
-        """The changes, and the key of the limit that left some out."""
+        """Returns the changed files, and the configuration key of the limit that truncated them, if
+        any.
+        """
         if self.found is None:
             self.found = self._compare(history)
         return self.found

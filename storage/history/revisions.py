@@ -5,8 +5,8 @@
     ~N  ^N      the Nth generation of first parents; the Nth parent, ^0 the commit itself
     ^{TYPE}     what it leads to of that type: commit, tree, blob, tag, object; ^{}: no tag
 
-Owns that grammar. Must not know where refs come from. Source: gitrevisions(7). As with git, a whole
-id is that object, whatever refs are called, and a ref goes before an abbreviated id.
+Owns that grammar. Source: gitrevisions(7). As with git, a whole id is that object, whatever refs
+are called, and a ref goes before an abbreviated id.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ class AmbiguousObject(InvalidArgument):
 
 
 def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bool = True) -> bytes:
-    """The raw id of what `text` names. `lookup` gives the value of `HEAD` or of a full ref name,
-    None when there is no such ref. `may_abbreviate`: the first digits of an id name its object.
+    """Returns the raw id of what `text` names. `lookup` gives the value of `HEAD` or of a full ref
+    name, None when there is no such ref. `may_abbreviate`: the first digits of an id name its
+    object.
 
     Raises:
         InvalidArgument: empty, too long, not of this grammar, or a step that leads nowhere.
@@ -67,7 +68,9 @@ def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bo
 
 
 def stepped(history: History, oid: bytes, text: bytes, end: int) -> bytes:
-    """Where the steps in `text[end:]` lead from an object. Raises InvalidArgument, NotFound."""
+    """Applies the revision suffixes in `text[end:]`, such as `~2` or `^{tree}`, to an object.
+    Raises InvalidArgument, NotFound.
+    """
     while end < len(text):
         step = _STEP.match(text, end)
         if step is None:
@@ -81,7 +84,8 @@ def stepped(history: History, oid: bytes, text: bytes, end: int) -> bytes:
 
 
 def peel(history: History, oid: bytes, kind: int | None = None) -> tuple[bytes, int]:
-    """Follows tags to what is no tag, or to the first object of `kind`; a commit leads to its tree.
+    """Peels tags until it reaches an object that is not a tag, or one of the type `kind`; a commit
+    peels to its tree.
 
     Returns the object and its type.
 
@@ -126,8 +130,9 @@ def _named(history: History, name: bytes, lookup: Lookup, may_abbreviate: bool) 
 
 
 def candidates(history: History, digits: str) -> set[bytes]:
-    """The stored objects to check when a caller who may not see all of them gives these digits.
-    Compare the digits only after the check."""
+    """Returns the stored objects that may match an abbreviated id, for a check of which ones the
+    caller may see. Compare the digits only after the check.
+    """
     if len(digits) == 2 * history.hash_bytes:
         return _stored(history, digits, 1)
     return _stored(history, digits[:_CHECKED_DIGITS_MAX], _CHECKED_MAX)
@@ -182,5 +187,5 @@ def _parent(history: History, oid: bytes, nth: int, text: bytes) -> bytes:
 
 
 def shown(name: bytes) -> str:
-    """A name as messages quote it."""
+    """Quotes a name for an error message."""
     return repr(name[:200].decode("utf-8", "backslashreplace"))

@@ -1,4 +1,5 @@
-"""Answers that are too large for one message: a diff, a patch, a blame, an archive, a bundle.
+"""The queries whose results are too large for one message, and are streamed: a diff, a patch, a
+blame, an archive, a bundle.
 
 They are written part by part. A part is one byte, `J` (a record in JSON) or `B` (bytes of content),
 then four bytes of length and the body. Bytes belong to the record before them.
@@ -408,7 +409,10 @@ class WriteStream(Job[None]):
             raise
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.out, self.out.with_suffix(".pack")]
 
     def for_trial(self) -> None:
-        """Allows no trial: the client gets the file while it grows, so the job cannot restart."""
+        """Returns None, which forbids a speculative run: the client reads the file while it grows,
+        so the job cannot restart.
+        """

@@ -1,7 +1,7 @@
 """The running requests and the busiest repositories and users, of this node and of all nodes.
 
-Owns the id of a request, and which request may be cancelled. Checks no right, and must not know any
-protocol of clients.
+It assigns each request its id, and decides which requests may be cancelled. It checks no
+permissions.
 """
 
 from __future__ import annotations

@@ -37,7 +37,8 @@ class Export(Struct):
 
 
 def may_substitute(history: History, tree: bytes) -> bool:
-    """Whether any `.gitattributes` of a tree mentions `export-subst`. Raises TooMuchWork."""
+    """Returns whether any `.gitattributes` of a tree mentions
+    `export-subst`. Raises TooMuchWork."""
     pending = [tree]
     seen = {tree}
     while pending:

@@ -71,7 +71,7 @@ class LfsContent:
 
 
 def damaged_lfs_file(layout: GroupLayout, oid: bytes) -> DamagedPack:
-    """Asks the scrub for a repair, and gives the reader's error."""
+    """Reports a damaged LFS file to the scrub for repair, and returns the error for the reader."""
     note_unreadable(layout, lfs_name(oid))
     return DamagedPack(
         f"this node's copy of LFS file {oid.hex()} is lost or damaged",

@@ -28,7 +28,7 @@ def write_bundle(
     pack_path: Path,
     bytes_max: int,
 ) -> None:
-    """Writes the bundle of `refs` (name, raw id) to `out`. `pack_path` is used meanwhile.
+    """Writes a bundle of `refs` (name, raw id) to `out`, using `pack_path` as a temporary file.
 
     The bundle's reader must have the commits `exclusions`. Raises InvalidArgument when there
     is nothing to send, LimitExceeded.

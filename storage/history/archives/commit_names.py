@@ -27,7 +27,9 @@ class Refs(Struct):
 
 
 def abbreviated(history: History, oid: bytes, digits: int | None = None) -> bytes:
-    """The shortest unique beginning of an id. The default length grows with the repository."""
+    """Returns the shortest unique prefix of an object id. The default length grows with the
+    repository.
+    """
     packs, text = history.objects.packs, oid.hex()
     if digits is None:
         bits = sum(pack.object_count for pack in packs).bit_length()
@@ -39,7 +41,7 @@ def abbreviated(history: History, oid: bytes, digits: int | None = None) -> byte
 
 
 def decorations(refs: Refs, commit: bytes, pointer: bytes, tag: bytes) -> list[bytes]:
-    """The labels of `git log --decorate`, in its order."""
+    """Returns the labels of `git log --decorate`, in its order."""
     labels = [b"HEAD"] if refs.detached_head == commit else []
     for name, oid, peeled in reversed(refs.rows):
         if (peeled or oid) == commit and not name.startswith(b"refs/replace/"):

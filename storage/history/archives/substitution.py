@@ -57,7 +57,7 @@ class Substitution:
         self._has_described = False
 
     def expand(self, content: bytes) -> bytes:
-        """The content of a file with all formats expanded."""
+        """Returns the content of a file with all formats expanded."""
         out, position = bytearray(), 0
         for found in _FORMAT.finditer(content):
             out += content[position : found.start()]

@@ -20,7 +20,7 @@ _CHECKSUM_START, _CHECKSUM_END = 148, 154
 
 
 class TarWriter:
-    """Writes entries that all have the time `moment`, in seconds since 1970."""
+    """Writes tar entries that all have the modification time `moment`, in Unix seconds."""
 
     def __init__(
         self, write: Callable[[bytes], object], moment: int, comment: str, *, by_record: bool = True

@@ -45,7 +45,7 @@ class WantedLines:
 
     @classmethod
     def from_runs(cls, runs: Iterable[Sequence[int]]) -> WantedLines:
-        """The lines that `runs` describes."""
+        """Builds the map from the output of `runs`."""
         lines: list[int | None] = []
         for start, line, count in runs:
             lines += [None] * (start - len(lines))
@@ -53,7 +53,9 @@ class WantedLines:
         return cls(0, lines)
 
     def runs(self) -> list[tuple[int, int, int]]:
-        """Returns runs of consecutive lines as (start in this version, in the blamed, length)."""
+        """Returns the runs of consecutive lines as (start in this version, start in the blamed
+        file, length).
+        """
         found = []
         start, lines = 0, self.lines
         while start < len(lines):
@@ -66,7 +68,9 @@ class WantedLines:
         return found
 
     def move(self, changed: Sequence[Hunk]) -> list[WantedLines]:
-        """Renumbers these lines for the version before the hunks; returns those that it lacks."""
+        """Renumbers these lines for the parent version, before the hunks `changed`; returns the
+        lines that those hunks introduced.
+        """
         lines, start = self.lines, self.start
         kept = []
         # From the end, so that the numbers of the lines before are still right.
@@ -91,8 +95,10 @@ class WantedLines:
 
 
 def add_lines(known: list[WantedLines], new: WantedLines) -> None:
-    """Merges lines of the same version. Two lines of a file may descend from one line by different
-    paths; that line is wanted twice, and appears in two items of `known`."""
+    """Adds the lines that a blame still has to attribute in one version of a file to those already
+    `known` for that version. Two lines of a file may descend from one line by different paths; that
+    line is wanted twice, and appears in two items of `known`.
+    """
     for place, other in enumerate(known):
         if len(other.lines) < len(new.lines):
             known[place], new, other = new, other, new
@@ -133,7 +139,7 @@ class BlamedLines(Struct, frozen=True):
 
     @property
     def path_bytes(self) -> int:
-        """The length of both paths together, which no limit bounds."""
+        """The combined length of the original and the previous path, which no limit bounds."""
         return len(self.original_path) + (len(self.previous[1]) if self.previous else 0)
 
 
@@ -145,7 +151,9 @@ class _Origin(NamedTuple):
 
 
 class BlameState(Struct):
-    """The progress of a blame: the attributed lines, and those still wanted from each origin."""
+    """The saved progress of an interrupted blame: the lines already attributed, and those still to
+    trace in each version of the file.
+    """
 
     found: list[BlamedLines]
     wanted: list[tuple[_Origin, list[list[tuple[int, int, int]]]]]
@@ -173,7 +181,8 @@ def blame(
     begun: BlameState | None = None,
     ignored: Collection[bytes] = (),
 ) -> list[BlamedLines]:
-    """The origin of the lines `first_line` to `last_line` (from 1, both included), in order.
+    """Attributes the lines `first_line` to `last_line` (from 1, both included) to the commits that
+    wrote them, in order.
 
     A version of the file that is larger than `bytes_max` takes the blame for what reached it.
     `tick` is called for every version that is looked at. When it or `history` raises TooMuchWork,
@@ -197,7 +206,7 @@ def blame(
 
 
 def count_lines(content: bytes) -> int:
-    """Lines of a file; a last one without an end counts."""
+    """Counts a file's lines, including a last one without a newline."""
     return content.count(b"\n") + (not content.endswith(b"\n") and bool(content))
 
 

@@ -55,7 +55,7 @@ class Replaced(Struct):
 
 
 class ReplacedLines(Query[Replaced]):
-    """The query for the lines that were removed by the change that wrote one line of a file.
+    """The query for the old lines that one line of a file replaced, in the commit that wrote it.
 
     The file must exist, and have at most `bytes_max`. Raises NotFound if the line does not exist,
     or has no earlier version of the file.

@@ -22,7 +22,7 @@ class Versions:
         self._lines = lines_of(history, only_closed=True)
 
     def at(self, commit: bytes, path: bytes) -> tuple[bytes, bytes] | None:
-        """(mode, id) of what lies at a path in a commit; None when nothing does."""
+        """Returns (mode, id) of the entry at a path in a commit, or None."""
         return self._history.found_at(self._history.commit(commit).tree, path)
 
     def since(self, commit: bytes, path: bytes, blob: bytes) -> bytes:

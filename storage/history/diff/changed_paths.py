@@ -27,7 +27,7 @@ class Side(Struct, frozen=True, gc=False):
 
     @property
     def is_regular(self) -> bool:
-        """A file, and no symbolic link or submodule."""
+        """Whether it is a regular file, and not a symbolic link or submodule."""
         return self.mode & 0o170000 == 0o100000
 
 
@@ -58,7 +58,7 @@ class Change(Struct, frozen=True, gc=False):
         return side.path
 
     def renamed_from(self, old: Side, similarity: int, *, is_copy: bool) -> Change:
-        """The addition as a rename or copy."""
+        """Returns this addition as a rename or copy of `old`."""
         return Change(old, self.new, similarity, is_copy)
 
 
@@ -70,13 +70,13 @@ class PathFilter:
         self._below = tuple(path + b"/" for path in self._paths)
 
     def matches(self, path: bytes) -> bool:
-        """Whether what lies at `path` counts."""
+        """Returns whether the filter matches `path`."""
         if not self._paths:
             return True
         return path in self._paths or path.startswith(self._below)
 
     def enters(self, folder: bytes) -> bool:
-        """Whether anything below a folder may count."""
+        """Returns whether the filter may match anything below a folder."""
         return self.matches(folder) or any(below.startswith(folder + b"/") for below in self._below)
 
 

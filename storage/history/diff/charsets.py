@@ -1,4 +1,4 @@
-"""What the first bytes of a file say about its encoding."""
+"""Detects a file's text encoding from its first bytes."""
 
 from __future__ import annotations
 

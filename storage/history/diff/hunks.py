@@ -133,7 +133,8 @@ def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
 
 
 def needless_head(old: bytes, new: bytes) -> int:
-    """Returns how many leading bytes a diff can skip with the same result; 0 if that is not known.
+    """Returns how many leading bytes a diff can skip without changing its result; 0 if that is not
+    known.
 
     It is known when all lines between a common start and a common end are new or gone: then they
     are one change, whatever else there is. git moves a change up as long as the line before it is

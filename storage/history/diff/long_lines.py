@@ -14,8 +14,9 @@ _ANCHORS = 16  # the number of places tried for one cut
 
 
 def counterparts(lines: list[bytes], others: list[bytes]) -> dict[bytes, bytes]:
-    """Pairs the lines of one side of a change with those of the other side: by their beginnings,
-    or else in order if they are as many. A line without a counterpart is left out."""
+    """Pairs the removed and added lines of a change: by common prefix, or else in order if both
+    sides have equally many. A line without a counterpart is left out.
+    """
     found = dict(zip(lines, others, strict=True)) if len(lines) == len(others) else {}
 
     # In sorted order, the line with the longest common prefix is a neighbour.

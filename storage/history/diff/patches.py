@@ -1,6 +1,6 @@
 """Computes the patch of one changed file, and how many lines it adds and deletes.
 
-Owns the text around hunks, which is git's. Must not know trees.
+Owns the text around hunks, which is git's.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def is_binary(content: bytes) -> bool:
 
 
 def quoted(path: bytes) -> bytes:
-    """A path as git writes it: in quotes and escaped when it has unusual bytes."""
+    """Quotes a path as git does: in double quotes and with escapes, if it has unusual bytes."""
     if not path.translate(None, _PLAIN):
         return path
     out = bytearray(b'"')

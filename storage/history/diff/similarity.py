@@ -41,7 +41,9 @@ class Similarity:
         self._sizes: dict[bytes, int] = {}
 
     def score(self, old: Side, new: Side, min_score: int) -> int:
-        """How similar two files are, of SCORE_MAX; 0 when it can't be `min_score`."""
+        """Returns the similarity of two files, from 0 to SCORE_MAX; 0 if their sizes rule out
+        `min_score`.
+        """
         self._history.spend()
         if not (old.is_regular and new.is_regular):
             return 0

@@ -39,7 +39,7 @@ class Listed(NamedTuple):
 
     @property
     def is_blob(self) -> bool:
-        """A file or symbolic link."""
+        """Whether it is a file or a symbolic link."""
         return self.mode not in (0o040000, 0o160000)
 
 
@@ -59,7 +59,7 @@ def list_tree(
     with_folders: bool = False,
     after: bytes = b"",
 ) -> Iterator[Listed]:
-    """The entries of the tree that lies at `folder`, those that come after the path `after`.
+    """Yields the entries of the tree that lies at `folder`, those that come after the path `after`.
 
     Not recursive: one level. Recursive: folders are listed only `with_folders`, before what is in
     them. Raises NotFound, InvalidArgument.

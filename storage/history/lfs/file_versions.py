@@ -45,7 +45,9 @@ class FileVersions:
         return None if entry is None or is_folder(entry[0]) else entry
 
     def merged(self, commits: Sequence[bytes], path: bytes, depth: int = 0) -> Merged:
-        """Returns the version in the merge of these commits; that of no commit is None."""
+        """Returns the version of a file in the merge of these commits; None if there are no
+        commits.
+        """
         result: Merged = self.in_commit(commits[0], path) if commits else None
         for count, commit in enumerate(commits[1:], 1):
             theirs = self.in_commit(commit, path)
@@ -55,7 +57,7 @@ class FileVersions:
         return result
 
     def has_own_change(self, commit: bytes, other: bytes, path: bytes) -> bool:
-        """Returns whether a commit has changed the file since it parted from the other."""
+        """Returns whether `commit` has changed the file since its merge base with `other`."""
         return self.in_commit(commit, path) != self._in_base(commit, (other,), path, 0)
 
     def _in_base(self, commit: bytes, others: tuple[bytes, ...], path: bytes, depth: int) -> Merged:

@@ -1,4 +1,4 @@
-"""The worker jobs that look at new history for Git LFS.
+"""The worker jobs that scan pushed commits for LFS pointers and for changes to locked files.
 
 Like the jobs of `rule_jobs.py`, they walk only the commits that `tips` add to the `accepted` tips,
 and only the trees that these commits changed.
@@ -159,7 +159,9 @@ class FindUses(Job[list[Uses]]):
 
 
 class UsesOwnServer(Job[bool]):
-    """The job that finds whether git-lfs looks for the files of any of `tips` at `own_urls`."""
+    """The job that finds whether the LFS configuration of any of `tips` points git-lfs to this
+    cluster, whose URLs are `own_urls`.
+    """
 
     name = "lfs"
     tips: Sequence[bytes]
@@ -194,7 +196,9 @@ def _uses_server(history: History, tip: bytes, own_urls: Sequence[str]) -> bool:
 
 
 def names_other_server(history: History, tree: bytes, own_urls: Sequence[str]) -> bool:
-    """Whether `.lfsconfig` in a commit's tree sends the uploads to a URL outside `own_urls`."""
+    """Returns whether `.lfsconfig` in a commit's tree sends the uploads to a URL outside
+    `own_urls`.
+    """
     url = named_server(history, tree)
     return bool(url) and not _plain(url).startswith(tuple(map(_plain, own_urls)))
 
@@ -214,7 +218,8 @@ def _plain(url: str) -> str:
 
 
 def named_server(history: History, tree: bytes) -> str:
-    """The URL to which `.lfsconfig` in a commit's tree sends the uploads; empty if to none."""
+    """Returns the URL to which `.lfsconfig` in a commit's tree sends the uploads; empty
+    if to none."""
     mode, oid = history.named(tree, b".lfsconfig") or (b"", b"")
     if not mode.startswith(b"100") or history.size(oid) > _CONFIG_BYTES_MAX:
         return ""
@@ -245,7 +250,7 @@ class FindChanges(Job[list[Paths]]):
 
 
 class FindDiscarded(Job[list[Paths]]):
-    """The job that finds which of `paths` lose their last change in a force push.
+    """The job that finds which of `paths` have their latest change discarded by a force push.
 
     It returns one result for each branch update (old, new).
     """

@@ -1,4 +1,5 @@
-"""Skips the commits that leave some paths as their first parent has them.
+"""Speeds up the log of a path, by skipping the commits in which the path is the same as in their
+first parent.
 
 The history of a path consists mostly of such commits. They are passed by their ranks in a pack's
 table of changes, about fifty times as fast as by their ids.
@@ -68,7 +69,9 @@ _links: WeakKeyDictionary[PackChanges, _Links] = WeakKeyDictionary()
 
 
 class FirstParents:
-    """Follows first parents within one pack by their ranks, for one query."""
+    """Follows first parents within one pack for one query, addressing commits by their topological
+    index (*rank*) instead of their ids.
+    """
 
     def __init__(self, history: History, pack: PackFile, table: PackChanges) -> None:
         self.pack = pack
@@ -86,13 +89,13 @@ class FirstParents:
         return self._last_rank[1]
 
     def oid(self, rank: int) -> bytes:
-        """Returns the commit of a rank."""
+        """Returns the id of the commit with this rank."""
         oid = self.table.graph.oid_at(self._links.positions[rank])
         self._last_rank = oid, rank
         return oid
 
     def date(self, rank: int) -> int:
-        """Returns the committer date of a rank."""
+        """Returns the committer date of the commit with this rank."""
         date = self._links.dates[rank]
         if date < 0:
             date = self._links.dates[rank] = self._commit(rank).date
@@ -120,8 +123,9 @@ class FirstParents:
         date_min: int = 0,
         passed: bytearray | None = None,
     ) -> int:
-        """Passes commits from `rank` on, and returns the first one that may change the paths with
-        these hashes, is not above the rank `floor`, is older than `date_min`, or leaves the pack.
+        """Follows first parents from `rank`, and returns the first commit that may change a path
+        with one of these hashes, is not above the rank `floor`, is older than `date_min`, or whose
+        parent is outside the pack.
 
         It also stops at a rank that is flagged in `passed`. It flags those that it passes, but may
         omit that without a `date_min`: the caller then has no other commit that could lead there.
@@ -166,7 +170,7 @@ class FirstParents:
 
 
 def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParents]:
-    """Returns a `FirstParents` for each pack that has a table of changes."""
+    """Returns a first-parent walker for each pack that has a precomputed table of changes."""
     objects = history.objects
     return [
         FirstParents(history, pack, table)
@@ -176,7 +180,9 @@ def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParent
 
 
 def line_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
-    """Returns the first of `lines` whose pack has the commit, and its rank there."""
+    """Returns the first of the walkers `lines` whose pack has the commit, and the commit's rank
+    there.
+    """
     for line in lines:
         if (rank := line.rank(commit)) is not None:
             return line, rank

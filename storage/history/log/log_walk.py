@@ -62,7 +62,7 @@ class LogQuery:
 
 
 def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
-    """The ids of the commits, in order."""
+    """Yields the ids of the commits, in order."""
     history.need_graph()
     walk = _Walk(history, query)
     order = walk.topological() if query.topological else walk.by_date()
@@ -70,14 +70,17 @@ def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
 
 
 def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[bytes, bytes]]:
-    """The ids of the commits by date, each with the followed file's path there, or else `b""`."""
+    """Yields the ids of the commits by date, each with the followed file's path there, or else
+    `b""`.
+    """
     history.need_graph()
     walk = _Walk(history, query)
     return ((oid, walk.path_in(oid)) for oid in walk.by_date() if walk.shows(oid))
 
 
 def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
-    """How many commits `commits_of` gives; counting stops at `at_most`, if that is not 0."""
+    """Returns how many commits `commits_of` gives; counting stops at `at_most`, if that
+    is not 0."""
     history.need_graph()
     if not at_most and query == LogQuery(query.tips, query.exclusions):
         if query.exclusions:
@@ -95,7 +98,7 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
 
 
 def last_commit_for_path(history: History, tip: bytes, path: bytes) -> bytes | None:
-    """The newest commit that changed what lies at a path; None when none ever had it."""
+    """Returns the newest commit that changed what lies at a path; None when none ever had it."""
     return next(commits_of(history, LogQuery((tip,), paths=(path,))), None)
 
 

@@ -17,7 +17,7 @@ from quorepo.storage.history.log.ranked_walks import reaching
 
 
 def is_ancestor(history: History, ancestor: bytes, descendant: bytes) -> bool:
-    """Whether `descendant` reaches `ancestor`; a commit reaches itself."""
+    """Returns whether `descendant` reaches `ancestor`; a commit reaches itself."""
     if ancestor == descendant:
         return True
     history.need_graph()
@@ -25,8 +25,8 @@ def is_ancestor(history: History, ancestor: bytes, descendant: bytes) -> bool:
 
 
 def merge_bases(history: History, one: bytes, rest: Sequence[bytes]) -> list[bytes]:
-    """The best common ancestors of `one` and any of `rest` (as if those were merged), the newest
-    first: as `git merge-base --all ONE REST...`.
+    """Returns the best common ancestors of `one` and any of `rest` (as if those were merged), the
+    newest first: as `git merge-base --all ONE REST...`.
     """
     commit = history.commit
     found = best_common(history, [one], rest)
@@ -34,7 +34,7 @@ def merge_bases(history: History, one: bytes, rest: Sequence[bytes]) -> list[byt
 
 
 def containing(history: History, target: bytes, tips: Iterable[bytes]) -> set[bytes]:
-    """Those of the commits `tips` that reach `target`."""
+    """Returns those of the commits `tips` that reach `target`."""
     history.need_graph()
     commit = history.commit
     oldest = commit(target).generation

@@ -1,4 +1,5 @@
-"""Continues long walks by the ranks in a closed pack's table of changes.
+"""Speeds up long commit walks inside a pack that contains all their ancestors, by using integer
+indexes (*ranks*) from its table of changes instead of ids.
 
 Most of a large history is in one closed pack. Once a walk has left the newer packs behind, it needs
 neither ids nor the commit graph, and a commit costs a tenth of the time or less.
@@ -19,8 +20,10 @@ _MARKS_PER_STEP, _RANKS_PER_STEP = 64, 16  # of a budget
 
 
 def commits_until_check(history: History, queued: int) -> int:
-    """Returns how many commits a walk visits before it calls `closed_pack_with`. That takes longer
-    with more queued commits and more packs, so it is then called less often."""
+    """Returns how many commits a walk visits before it checks whether it can switch to the faster
+    walk within one pack (`closed_pack_with`). That check takes longer with more queued commits and
+    more packs, so it then runs less often.
+    """
     return max(_COMMITS_PER_TABLE_CHECK, queued, len(history.objects.packs))
 
 

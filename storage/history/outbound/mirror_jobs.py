@@ -12,7 +12,8 @@ from quorepo.storage.packs.packfile import COMMIT
 
 
 class StepsTo(Query[list[bytes]]):
-    """The query for the values that a remote's ref can take in turn, from `old` to `tip`.
+    """The query that splits a large push to a mirror into steps: the intermediate values of the
+    remote's ref between `old` and `tip`.
 
     `held` has the values of all the remote's refs. If the whole change is a fast-forward, each step
     is one too.

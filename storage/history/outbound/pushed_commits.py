@@ -36,7 +36,7 @@ _LISTS = {"A": "added", "D": "removed"}
 
 
 class Pushed(Struct):
-    """What a push event says about commits. `commits` is empty unless it names all changes."""
+    """The commit fields of a push event. `commits` is empty unless it can list all changes."""
 
     forced: bool = False
     head_commit: dict[str, Any] | None = None
@@ -60,7 +60,9 @@ class DescribePush(Query[Pushed]):
         return _with_list(pushed, history, *ends) if ends else pushed
 
     def run(self, context: JobContext) -> Pushed:
-        """Leaves the list out if it takes too long. Ancestry is never left open."""
+        """Runs the query, but omits the list of commits if that takes too long. Whether the push
+        was forced is always determined.
+        """
         pushed, ends = self._without_list(cached_history(context.repository))
         if ends:
             with contextlib.suppress(TooMuchWork):

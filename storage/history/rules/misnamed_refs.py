@@ -21,7 +21,9 @@ _NAMED_MAX = 3
 
 
 def other_id(name: bytes, value: bytes | None) -> bytes:
-    """Returns the id that a branch's or tag's name spells, unless that is its value; else b""."""
+    """Returns the object id that a branch or tag is named after, unless the ref points to that
+    object; otherwise an empty string.
+    """
     if not (value and (found := _ID_AS_NAME.fullmatch(name))):
         return b""
     oid = bytes.fromhex(found[1].decode())
@@ -52,7 +54,9 @@ def misnamed_warning(refs: Sequence[Ref]) -> str:
 
 
 class FindMisnamed(Job[list[Ref]]):
-    """The job that runs `misnamed`. With `tips`, only the commits that these reach count."""
+    """The job that finds the refs that are named after the id of a commit to which they do not
+    point. With `tips`, only the commits that these reach count.
+    """
 
     name = "rules"
     packs: Sequence[NewPack]

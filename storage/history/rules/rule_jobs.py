@@ -156,8 +156,9 @@ def new_commits(
 def changed_blobs(
     trees: TreeEntries, root: bytes, bases: list[bytes], seen: set[bytes]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """(end of the path, id) of the blobs below `root` that no base has at that path. Skips the
-    folders in `seen`, and adds the others."""
+    """Yields (path, id) for the blobs below `root` that no base has at that path; a long path is
+    truncated to its end. Skips the folders in `seen`, and adds the others.
+    """
     pending = [(b"", root, bases)]
     while pending:
         folder, tree, bases = pending.pop()
@@ -180,7 +181,7 @@ def open_with_new(repository: PackSetDescription, new: Sequence[NewPack]) -> Com
 
 
 def with_new(repository: PackSetDescription, stored: PackSet, new: Sequence[NewPack]) -> PackSet:
-    """The objects of `stored` and of the new packs."""
+    """Returns the objects of `stored` and of the new packs."""
     if not new:
         return stored
     objects = StackedPacks(stored, [_open_new(repository, pack) for pack in new])

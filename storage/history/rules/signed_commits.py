@@ -145,7 +145,7 @@ class FindUnsigned(Job[list[str]]):
 
 
 def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
-    """Why a commit does not count as verified; empty if it does."""
+    """Returns why a commit does not count as verified; empty if it does."""
     payload, signature = split_commit(objects.get(oid)[1], len(oid))
     if not signature:
         return "it has no signature"
@@ -167,7 +167,7 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
 
 
 def is_by_server(commit: bytes) -> bool:
-    """Whether a commit names the server as its committer."""
+    """Returns whether a commit names the server as its committer."""
     return b"\ncommitter quorepo " in commit.partition(b"\n\n")[0]
 
 

@@ -9,7 +9,7 @@ _REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-esca
 
 
 def codec_named(name: bytes) -> str | None:
-    """Python's name of an encoding of text; None if it is unknown."""
+    """Returns Python's name for a text encoding; None if it is unknown."""
     try:
         codec = codecs.lookup(name.decode("ascii").lower().replace("windows-", "cp")).name
         "".encode(codec)  # `zlib` and the like are codecs too
@@ -19,7 +19,7 @@ def codec_named(name: bytes) -> str | None:
 
 
 def in_utf8(encoding: bytes, *texts: bytes) -> list[bytes] | None:
-    """The texts in UTF-8; None if the encoding is unknown or a text is not in it."""
+    """Returns the texts in UTF-8; None if the encoding is unknown or a text is not in it."""
     codec = codec_named(encoding)
     try:
         return None if codec is None else [text.decode(codec).encode() for text in texts]

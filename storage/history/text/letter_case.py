@@ -10,17 +10,17 @@ import functools
 
 
 def characters(text: bytes) -> str:
-    """Any bytes as characters; each byte that is not valid UTF-8 becomes a lone surrogate."""
+    """Decodes any bytes as UTF-8; each invalid byte becomes a lone surrogate."""
     return text.decode("utf-8", "surrogateescape")
 
 
 def byte_count(text: str) -> int:
-    """The number of bytes from which `characters` made this text."""
+    """Returns the number of bytes from which `characters` made this text."""
     return len(text.encode("utf-8", "surrogateescape"))
 
 
 def find_in_any_case(wanted: bytes, text: bytes) -> int:
-    """The place of the first byte of `wanted` in `text`; -1 if it is not there."""
+    """Returns the byte offset of `wanted` in `text`, ignoring case; -1 if it is not found."""
     if wanted.isascii():
         return text.lower().find(wanted.lower())
     decoded = characters(text)

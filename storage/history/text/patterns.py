@@ -1,9 +1,8 @@
 """Compiles clients' regular expressions with the meaning of Python's `re`, on RE2 where possible.
 
-`re` backtracks, so `(x+x+)+y` takes exponential time. RE2 needs
-time in proportion to the text, but has a different syntax, no lookaround and no backreferences. So
-an expression is taken apart here, and goes to RE2 only if all of its parts mean the same to both,
-or can be written so that they do. Must not know what is searched.
+`re` backtracks, so `(x+x+)+y` takes exponential time. RE2 needs time in proportion to the text, but
+has a different syntax, no lookaround and no backreferences. So an expression is taken apart here,
+and goes to RE2 only if all of its parts mean the same to both, or can be written so that they do.
 
 An expression matches UTF-8 characters, and each other byte counts as one character. An expression
 that names bytes beyond ASCII, such as `[\\x80-\\xff]`, matches bytes.
@@ -46,7 +45,7 @@ class Pattern(Protocol):
     """A compiled regular expression, from either `re` or RE2."""
 
     def search(self, text: bytes, /) -> Match | None:
-        """The first match."""
+        """Returns the first match."""
 
 
 _ESCAPE = rb"\\(?:[dDsSwWafnrtv]|x[0-9a-fA-F]{2}|[^0-9A-Za-z\x80-\xff])"
@@ -120,7 +119,9 @@ def _expand_posix_classes(pattern: bytes) -> bytes:
 
 
 def sees_line_ends(source: bytes) -> bool:
-    """Whether an expression may match a line alone but not the same line within its file."""
+    """Returns whether a regular expression depends on line boundaries, so that it may match a line
+    alone but not the same line within its file.
+    """
     return _SEES_LINE_ENDS.search(source) is not None
 
 
