@@ -16,6 +16,7 @@ _FILE = "standing.json"
 
 
 def superseded_text(timeline: int) -> str:
+    """Returns the error message of a cluster from which another has taken over."""
     return (
         f"this cluster was superseded by timeline {timeline} of its archive, and refuses reads "
         "and writes"

@@ -45,6 +45,7 @@ class NodeIdentity:
 
     @property
     def formed(self) -> bool:
+        """Whether this node already belongs to a cluster."""
         return bool(self.cluster_id)
 
     @classmethod

@@ -63,6 +63,7 @@ class TlsFiles:
 
     @property
     def lock(self) -> Path:
+        """The path of the lock file that serializes changes to the certificate files."""
         return self.certificate.resolve().with_suffix(".lock")
 
     @contextlib.contextmanager

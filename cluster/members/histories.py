@@ -56,6 +56,7 @@ class Trail:
 
     @property
     def last_ms(self) -> int:
+        """The latest timestamp of any entry, in Unix ms."""
         return max((mark.time_ms for mark in self.marks.values()), default=0)
 
     def before(self, index: int) -> Trail:

@@ -48,7 +48,10 @@ class MemberAnswer:
 
 
 class MemberWatch:
-    """Keeps the last answer of each member that answers. Runs in the core's event loop."""
+    """Polls the other members, and keeps the latest status of each.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(
         self,
@@ -96,7 +99,7 @@ class MemberWatch:
         del self._misses[node]
 
     def fresh_conditions(self) -> dict[str, core_pb2.CoreCondition]:
-        """Returns the members' recent reports, by name."""
+        """Returns the health measurements that members have reported recently, by name."""
         now = self._monotonic()
         answers = self.answers.items()
         return {name: one.status.condition for name, one in answers if one.is_fresh(now)}

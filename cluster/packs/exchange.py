@@ -73,7 +73,7 @@ class PeerLinks:
         self.received_at: dict[str, float] = {}  # by node
 
     def stub(self, peer: PeerAddress) -> Any:
-        """Returns the stub of a peer's connection for bulk data."""
+        """Returns the gRPC stub of the connection to a peer that carries file transfers."""
         return self._clients.stub(peer, bulk=True)
 
     def watchdog(self, node: str, silence_s: float, progress: Progress | None = None) -> Watchdog:

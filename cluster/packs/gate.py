@@ -41,7 +41,7 @@ _SMALL_LFS_FETCHES_MAX = 64
 
 
 class UncheckedReplacement(PackNeed):
-    """A pack that replaces others and is on disk, but has not passed this node's check yet.
+    """A merged or pruned pack that is on disk, but that this node has not verified yet.
 
     If the check cannot run because one of the replaced packs is lost, `digest` identifies that lost
     pack. Otherwise `digest` is empty.
@@ -149,6 +149,7 @@ class StagedPackGate:
         self._lost: set[tuple[int, bytes]] = set()  # packs that no node had when asked
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
+        """Returns the packs that must be fetched or verified before the entry may be appended."""
         # A command without packs is the common case in the directory; parsing costs about 5 us.
         command = decode_command(data)
         if level_of(command) > self._level:
@@ -173,18 +174,22 @@ class StagedPackGate:
         return [UncheckedReplacement(replacement.repository_id, lost, b"", 0, 0)]
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
+        """Returns whether no reachable node had any of these packs."""
         return all(self._is_lost(group, need.digest) for need in needs)
 
     def scope(self, data: bytes) -> str:
+        """Returns which reads must wait for the command; see `read_scope`."""
         return read_scope(decode_command(data))
 
     def may_use_reserve(self, data: bytes) -> bool:
+        """Returns whether the command is accepted even when disk space is low."""
         return may_use_reserve(decode_command(data))
 
     def _is_lost(self, group: int, digest: bytes) -> bool:
         return (group, digest) in self._lost and not self._held.has(group, digest)
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
+        """Starts fetching the packs in the background. Thread-safe."""
         self._loop.call_soon_threadsafe(self._start, group, list(needs), from_replica)
 
     def _start(self, group: int, needs: list[PackNeed], from_replica: str) -> None:

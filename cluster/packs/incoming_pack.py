@@ -65,6 +65,7 @@ class IncomingPack:
         await self._run(self._writer.finish, self._batch)
 
     async def restart(self) -> None:
+        """Discards the received bytes, so that the transfer can start over."""
         with contextlib.suppress(QuorepoError):
             await self._settle()
         self._batch, self._batch_size, self.received_bytes = [], 0, 0

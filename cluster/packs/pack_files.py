@@ -232,7 +232,7 @@ class PackReader:
 
 
 def read_small(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
-    """Returns a pack followed by its index; empty unless its repository's folder has them."""
+    """Reads a small pack followed by its index; empty unless its repository's folder has them."""
     for parent in (layout.repositories, layout.retired) if header.repository_id.isalnum() else ():
         stem = f"{pack_folder(parent, header.repository_id)}/pack-{header.digest.hex()}"
         with (

@@ -89,7 +89,7 @@ class ColdPacks(Protocol):
     def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> contextlib.AbstractAsyncContextManager[bool]:
-        """Pins packs for a check, and yields whether all are on this disk.
+        """Keeps packs from being evicted during the block, and yields whether all are on this disk.
 
         `is_whole` includes the repository's other packs, and `may_load` loads evicted ones. Raises
         Unavailable.
@@ -173,7 +173,7 @@ class ReplacementChecks:
                     return
 
     async def may_be_skipped(self, group: int) -> bool:
-        """Returns whether replicas might skip the check of a replacement.
+        """Returns whether replicas might accept a merged or pruned pack without verifying it.
 
         That can happen with a tier, because a replica cannot compare packs that it has evicted.
         """

@@ -1,4 +1,4 @@
-"""Decides which commands a leader accepts although its disk is below the reserve.
+"""Decides which commands a leader still accepts when its free disk space is low.
 
 Equal disks fill together, and an operator must then still be able to end somebody's access and to
 free space. None of these commands brings a pack or an LFS file, or moves a ref. They cannot fill
@@ -24,7 +24,9 @@ _REVOCATIONS = frozenset({"remove_user", "remove_credential", "revoke_issued", "
 
 
 def may_use_reserve(command: log_pb2.Command) -> bool:
-    """Returns whether a command revokes access, stops growth, or leads to free space."""
+    """Returns whether a command is allowed on a low disk: it revokes access, stops growth, or frees
+    space.
+    """
     match kind := command.WhichOneof("kind"):
         case "change_access":
             return command.ByteSize() <= ACCESS_BYTES_MAX and _restricts(command.change_access)

@@ -80,7 +80,7 @@ class PackSender:
     async def stage(
         self, peer: PeerAddress, header: peer_pb2.PackHeader, progress: Progress | None = None
     ) -> None:
-        """Copies a pack of this node into the quarantine of `peer`; durable there on return.
+        """Uploads a pack into the quarantine of `peer`, and returns once it is durable there.
 
         Raises NotFound (not here), StorageFull or CorruptPack (there), Unavailable (try again).
         """

@@ -175,7 +175,7 @@ class Sweeper:
         self._waits: dict[tuple[int, str], tuple[float, float]] = {}
 
     async def run(self, schedule: Schedule) -> None:
-        """Sweeps every group at each interval, for ever."""
+        """Deletes each group's unneeded files periodically, forever."""
         await asyncio.sleep(schedule.start_delay_s)
         while True:
             await schedule.run_if_due(self._sweep_all)

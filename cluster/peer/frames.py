@@ -93,6 +93,7 @@ class FrameWriter(_End):
                 self._lose("overflow")
 
     def ready(self) -> None:
+        """Writes buffered bytes when the socket is ready, and detects a close by the peer."""
         with self._lock:
             try:
                 while self._socket.recv(_RECORD_BYTES):
@@ -139,6 +140,7 @@ class FrameReader(_End):
         self._unread.register(socket, select.POLLIN)
 
     def ready(self) -> None:
+        """Reads from the socket, and passes each complete frame to the callback."""
         ending = self._read()
         self._take()  # also a peer's last frames, which may hand over its leadership
         if ending is not None:

@@ -229,6 +229,7 @@ class Elections:
     # ---- messages
 
     def on_term_notice(self, node: Node, message: TermNotice) -> None:
+        """Steps down if a peer reports a newer term."""
         if message["term"] > self._engine.current_term:
             self.step_down(message["term"])
 

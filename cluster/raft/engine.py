@@ -233,6 +233,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__setCurrentTerm(term, vote)
 
     def set_state(self, state: int) -> None:
+        """Sets the replica's Raft role in pysyncobj: follower, candidate or leader."""
         self._SyncObj__setState(state)
 
     @property
@@ -295,6 +296,7 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- the clock
 
     def election_timeout_s(self) -> float:
+        """Draws a random election timeout from the configured range."""
         low, high = self.config.election_timeout_s_min, self.config.election_timeout_s_max
         return self.rng.uniform(low, high)
 

@@ -93,6 +93,7 @@ class Transfer(Wait[bool]):
         self.asked = False  # TimeoutNow was sent
 
     def expire(self) -> None:
+        """Reports that the transfer failed, because its deadline has passed."""
         self.future.set_result(False)
 
     stop = expire
@@ -272,6 +273,7 @@ class RaftGroup:
         self.elections.note_leader_lost(node)
 
     def applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
+        """Completes the proposals and reads that waited for the entries up to `up_to_index`."""
         self.commands.note_applied(up_to_index, results)
         self.reads.release_reads()
 

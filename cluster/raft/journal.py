@@ -332,6 +332,7 @@ class Journal:
         return self._logs.get(group, _EMPTY).first_within(bytes_max)
 
     def exceeds(self, group: int, start: int, bytes_max: int) -> bool:
+        """Returns whether the group's entries from `start` on take more than `bytes_max`."""
         return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
 
     def first_copied(self, group: int) -> int:

@@ -81,9 +81,11 @@ class Attempt(Wait[Proposal]):
         self.end(Outcome.NOT_APPLIED, Refusal(reason).reason)
 
     def expire(self) -> None:
+        """Completes the attempt at its deadline; its outcome is unknown if it was sent."""
         self.end(Outcome.UNKNOWN if self.sent else Outcome.NOT_APPLIED, "timeout")
 
     def stop(self) -> None:
+        """Completes the attempt at shutdown; its outcome is unknown if it was sent."""
         self.end(Outcome.UNKNOWN if self.sent else Outcome.NOT_APPLIED, "stopped")
 
     def end(

@@ -70,6 +70,7 @@ class Read(Wait[int]):
         self.is_confirmed = False  # a leader has given its index
 
     def resolve(self, index: int, lag: Lag | None = None) -> None:
+        """Completes the read with its read index and this replica's lag, unless it is done."""
         if not self.done:
             self.lag = lag
             self.future.set_result(index)
@@ -110,7 +111,7 @@ class ReadRequest:
 
 @dataclasses.dataclass(slots=True)
 class SentRequest:
-    """A request that this replica has sent to the leader."""
+    """A read index request that this follower has sent to the leader, with the waiting reads."""
 
     reads: list[Read]
     changes_after: int

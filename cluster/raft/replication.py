@@ -66,7 +66,7 @@ class Progress:
     is_reported: bool = False  # as contradicting itself or this log
 
     def probe(self) -> None:
-        """Starts a new search for the end of the follower's log."""
+        """Switches to probing, to find where the follower's log matches the leader's."""
         self.flow = Flow.PROBE
         self.probe_due = True
         self.inflight.clear()

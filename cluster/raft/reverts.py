@@ -179,5 +179,5 @@ class Reverts:
 
 
 def previous_entry(append: AppendEntries) -> EntryId:
-    """Returns the entry that precedes those of an append."""
+    """Returns the id of the entry that precedes those in an AppendEntries message."""
     return EntryId(append["prev_log_index"], append["prev_log_term"], append["prev_checksum"])

@@ -55,7 +55,10 @@ def describe_state(
 
 
 class Replica:
-    """One group's state with its damage record. Runs in the core's event loop."""
+    """Tracks one group's state on this node: its damage, its repair, and whether it is in service.
+
+    Runs in the core's event loop.
+    """
 
     def __init__(
         self, group: int, disk: NodeDisk, lock: asyncio.Lock, host: RaftHost, apply: ApplyThread
@@ -96,6 +99,7 @@ class Replica:
 
     @property
     def is_recounting(self) -> bool:
+        """Whether the voters are rehashing their rows to rule out a false alarm; see recount.py."""
         return time.monotonic() < self.recounts_until
 
     @property

@@ -51,6 +51,7 @@ class Loss(NamedTuple):
         return 100 * missing // self.expected_bytes if missing > 0 else 0
 
     def is_in(self, table: str) -> bool:
+        """Returns whether this damaged range may be in `table`."""
         return self.table in (table, ANY_TABLE)
 
     def touches(self, *prefix: str | bytes) -> bool:

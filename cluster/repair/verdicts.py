@@ -36,7 +36,7 @@ class Peer(NamedTuple):
         return self.status.node
 
     def state(self, group: int) -> core_pb2.CoreState:
-        """Returns its report on one state; an empty one from an older or a starting node."""
+        """Returns the peer's report on one group's state; empty for an older or a starting node."""
         reports = (state for state in self.status.condition.states if state.group == group)
         return next(reports, core_pb2.CoreState())
 
@@ -58,7 +58,10 @@ def is_majority(nodes: Iterable[str], voters: Collection[str]) -> bool:
 
 
 def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
-    """Compares the state on `node` with the others. `states` has those of all that answer."""
+    """Compares the checksums of the state on `node` with those of the other members.
+
+    `states` has those of all that answer.
+    """
     own = states[node]
     peers = _comparable_peers(node, states)
     agreeing, differing, uncompared = _match_totals(own.totals, peers)

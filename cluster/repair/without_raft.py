@@ -46,7 +46,10 @@ _RETRY_AFTER_ERROR_S = 5.0
 
 
 class RepairWithoutRaft:
-    """Stages a snapshot for one group's unusable state. Runs in the core's event loop."""
+    """Downloads a snapshot to replace one group's state that cannot be opened.
+
+    Runs in the core's event loop.
+    """
 
     serves = False
 
@@ -90,7 +93,10 @@ class RepairWithoutRaft:
         return list(reports.values())
 
     async def run(self, server: PeerServer, on_change: Callable[[], None]) -> None:
-        """Returns once a snapshot is staged. Raises FatalError if this node has no peers."""
+        """Returns once a snapshot is downloaded and ready to be installed.
+
+        Raises FatalError if this node has no peers.
+        """
         async with contextlib.AsyncExitStack() as stack:
             first_index = await asyncio.to_thread(self._open_disk, stack)
             on_change()

@@ -280,7 +280,7 @@ def check_format(connection: sqlite3.Connection, path: Path, group: int) -> None
 
 
 def check_version(connection: sqlite3.Connection, path: Path) -> None:
-    """Does the part of `check_format` that reads only the file's header."""
+    """Verifies the application id and format version in the state file's header."""
     application_id = connection.execute("PRAGMA application_id").fetchone()[0]
     if application_id != _APPLICATION_ID:
         raise _refuse(f"{path} is not a quorepo state file (application id {application_id:#x})")

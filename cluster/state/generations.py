@@ -100,8 +100,11 @@ def refuse_out_of_service(layout: GroupLayout) -> None:
 
 
 def check_current(layout: GroupLayout) -> None:
-    """Raises FatalError if an open state has lost its CURRENT. Readers would take a
-    missing one for a state that does not exist yet, and refuse all requests without end."""
+    """Raises FatalError if the file CURRENT, which names the active state file, is missing.
+
+    Readers would take that for a state that does not exist yet, and refuse all requests without
+    end.
+    """
     if not layout.state_name.exists():
         raise FatalError(f"{layout.state_name} is missing", exit_code=FatalError.EXIT_IO_ERROR)
 

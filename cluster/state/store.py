@@ -94,8 +94,10 @@ class FileActions(Protocol):
         """
 
     def fork(self, forks: Sequence[Fork]) -> set[str]:
-        """Gives forks their packs, durably, before the commit. Returns the ids of the forks that
-        need no `promote`."""
+        """Gives new forks their source's packs, durably, before the SQLite commit.
+
+        Returns the ids of the forks that need no `promote`.
+        """
 
     def begin_batch(self, receivers: Mapping[str, ObjectFormat]) -> None:
         """Creates the folders of the repositories that will get packs, with shared syncs."""

@@ -115,6 +115,7 @@ class Leases:
         self._tidied_at = 0.0
 
     def grant(self, units: Iterable[Unit], seconds: float, generation: int) -> None:
+        """Protects these repositories or LFS files from eviction for `seconds`."""
         now = time.monotonic()
         for unit in units:
             self._ends[unit] = max(now + seconds, self._ends.get(unit, (0.0, 0))[0]), generation
@@ -137,7 +138,8 @@ class Leases:
         return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
-        """Returns whether the unit has an unexpired lease from this generation of the state.
+        """Returns whether a repository or LFS file has an unexpired lease from this state
+        generation.
 
         An older lease does not count, because a snapshot can add packs that are evicted.
         """
@@ -145,6 +147,7 @@ class Leases:
         return end > time.monotonic() and granted_in == generation
 
     def is_used(self, unit: Unit) -> bool:
+        """Returns whether a repository or LFS file is pinned, or has an unexpired lease."""
         return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
 
     def end(self, unit: Unit, asked_at: float) -> None:
@@ -200,6 +203,7 @@ class CachedDisk:
 
     @property
     def generation(self) -> int:
+        """The generation of the group's active state file."""
         return self._disk.stores[self.group].generation
 
     def sync_state(self) -> None:
@@ -207,6 +211,7 @@ class CachedDisk:
         self._disk.stores[self.group].sync()
 
     async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
+        """Runs a query on the group's state, in a thread."""
         return await asyncio.to_thread(self.reader.read, function)
 
     def lacking_bytes(self) -> int:
@@ -217,6 +222,7 @@ class CachedDisk:
         return max(lacking, 1) if space.low() else lacking  # inodes may be short
 
     def lease_s(self) -> float:
+        """Returns the duration of a new lease, which is shorter while disk space is low."""
         return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
 
     def use_mark(self, unit: Unit) -> Path:
@@ -224,6 +230,7 @@ class CachedDisk:
         return use_mark(self.layout, unit) if isinstance(unit, str) else self.layout.lfs_path(unit)
 
     def note_use(self, units: Iterable[Unit], unix_s: float) -> None:
+        """Sets the last-use time (an mtime) of these repositories or LFS files."""
         for unit in units:
             with contextlib.suppress(FileNotFoundError):  # a repository without packs has no folder
                 os.utime(self.use_mark(unit), (unix_s, unix_s))

@@ -219,8 +219,10 @@ class Expiry:
 
 
 def refuse_outdated(store: TierStore, own: OwnCluster) -> None:
-    """Raises Rejected if this cluster is the older of two with the same id. A new epoch would put
-    it ahead of the other (rule D5)."""
+    """Raises Rejected if a copy of this cluster, with the same id, has a newer state in the tier.
+
+    A new epoch would put it ahead of the other (rule D5).
+    """
     if _is_outdated(store, own):
         raise Rejected(
             "another cluster with this id has stored or expired files that this one does not know",

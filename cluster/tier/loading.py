@@ -120,6 +120,7 @@ class Loader:
         return core_pb2.LoadResponse(loaded_bytes=load.loaded_bytes(), total_bytes=load.total_bytes)
 
     def renew(self, request: core_pb2.RenewLeasesRequest) -> core_pb2.RenewLeasesResponse:
+        """Extends the leases of the files in use, and reports those that were already lost."""
         disk, seconds = self._disk, self._disk.lease_s()
         units: list[Unit] = [*request.repository_ids, *request.lfs_oids]
         lost = {unit for unit in units if not disk.leases.is_valid(unit, disk.generation)}

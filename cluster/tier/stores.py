@@ -74,6 +74,7 @@ class TierAndArchive:
         return Archive.open(section.url, section.key_file, timeout_s=_TIMEOUT_S)
 
     def claim(self, cluster_id: str) -> bytes:
+        """Writes a tier id into the empty store, and returns it."""
         section = self._tier_section
         try:
             return TierStore.open(section.url, section.key_file, create=True).claim(cluster_id)
@@ -81,6 +82,7 @@ class TierAndArchive:
             raise StoreFails(error.message, next_step=error.next_step) from error
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
+        """Uploads files to the tier and the archive, and returns the names of those stored."""
         with redacting_errors("backup"):
             archive = self.archive
             is_foreign = archive and not _is_written_by(archive, cluster_id)
@@ -123,6 +125,7 @@ class TierAndArchive:
         return True
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
+        """Verifies the tier's id and keys, and registers this cluster there."""
         with redacting_errors():
             self._tier.check_id(tier_id)
             self._tier.register(cluster_id)
@@ -141,6 +144,7 @@ class TierAndArchive:
                 )
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
+        """Records the cluster's epoch and number of stored files in the tier."""
         with redacting_errors():
             self._tier.note_position(cluster_id, position_of(tier))
 
@@ -149,6 +153,7 @@ class TierAndArchive:
             return self._tier.has_copy(Blob.of_pack(file), read=read)
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
+        """Uploads a file again from `paths`; returns whether the tier now has an intact copy."""
         with redacting_errors():
             is_healed = self.tier.put(Blob.of_pack(file), [paths])
         if is_healed:
@@ -175,6 +180,9 @@ class TierAndArchive:
 
 
 def position_of(tier: Tier) -> Position:
+    """Returns the tier's epoch and number of stored files, by which an outdated cluster is
+    detected.
+    """
     return Position(tier.epoch, tier.stored_files)
 
 

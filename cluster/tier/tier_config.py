@@ -36,4 +36,5 @@ class TierSection(StoreSection):
     )
 
     def backlog_limit(self, disk_bytes: int) -> int:
+        """Returns how many bytes may await upload; by default, a quarter of the disk."""
         return self.backlog_bytes_max or disk_bytes // 4

@@ -42,6 +42,7 @@ class TierState:
         self._failure = None
 
     def report(self, report: archiver_pb2.TierReport) -> None:
+        """Stores the archiver's latest report on the tier."""
         self._status.report.CopyFrom(report)
         self._called_at = time.monotonic()
 
@@ -56,6 +57,7 @@ class TierState:
             del status.suspects[name]
 
     def describe(self) -> archiver_pb2.CoreTier:
+        """Builds the tier's part of this node's status."""
         metrics = self._metrics
         tier = archiver_pb2.CoreTier(
             silent_ms=int((time.monotonic() - self._called_at) * 1000),

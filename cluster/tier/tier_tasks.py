@@ -113,7 +113,9 @@ class TierTasks:
         self._role = tier and _Role(tier, status.cluster_id, own.term * (own.role == "leader"))
 
     def answer(self) -> bool:
-        """Answers roll calls (rule D6), even without a majority or an answer from the archive."""
+        """Reports through the store that this node is running (rule D6), even without a majority or
+        an answer from the archive.
+        """
         if (cluster_id := self._answers_for) and time.monotonic() >= self._answer_due_at:
             with redacting_errors():
                 self._responder.answer(self._stores.tier, cluster_id)
@@ -153,6 +155,7 @@ class TierTasks:
             self._outdated.unlink(missing_ok=True)
 
     def upload(self) -> bool:
+        """Uploads the next batch of waiting files, if this node leads."""
         if not (role := self._role) or not role.leading_term:
             return False
         if not role.tier.backlog_files and self._uploader.is_idle:
@@ -213,6 +216,7 @@ class TierTasks:
             self._lost_due_at = now + max(_LOST_PAUSE_S_MIN, _LOST_PAUSE_FACTOR * (now - began))
 
     def report(self) -> archiver_pb2.TierReport:
+        """Builds the report on uploads, checks and problems that the archiver sends to the core."""
         checked, role, lost = self._checked, self._role, self._lost.copy()
         problems = {one.what: one for one in self.threads.problems()}  # tasks share causes
         report = archiver_pb2.TierReport(

@@ -37,7 +37,7 @@ class Uploader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a step on an empty backlog would change nothing."""
+        """Whether no upload is uncommitted, postponed or stuck."""
         return not (self._uncommitted or self._postponed or self.stuck)
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:

@@ -77,16 +77,18 @@ class ArchivedLog:
 
     @property
     def truncation_marker(self) -> str:
-        """Returns the name of the marker which says that the start of the log has expired."""
+        """The name of the marker object which says that the start of the log was deleted."""
         return f"{self.folder}/cut"
 
     def segment_name(self, first_index: int) -> str:
         return f"{self.folder}/segments/{first_index // _ENTRIES_PER_FOLDER:015}/{first_index:020}"
 
     def base_name(self, stamp: Stamp) -> str:
+        """Returns the object name of a state snapshot's (base's) metadata."""
         return f"{self.folder}/bases/{stamp}"
 
     def receipt_name(self, stamp: Stamp) -> str:
+        """Returns the object name of a receipt, which records how far the log was archived."""
         return f"{self.folder}/receipts/{stamp}"
 
     def oldest_base_marker(self, stamp: Stamp) -> str:
@@ -180,7 +182,8 @@ class ArchivedLog:
     def walk(
         self, after: int, hint: int = 0, listed: list[int] | None = None
     ) -> Generator[archive_pb2.Segment | Hole]:
-        """Yields all segments with entries after index `after`, and the holes between them.
+        """Yields the segments with entries after index `after`, and a `Hole` for each missing
+        range.
 
         A segment may begin with entries that came before. Each segment gives the name of the next,
         so an outdated listing loses nothing. `hint` is the first index of the first segment.

@@ -75,6 +75,7 @@ class ArchiveListing:
         self._segments: dict[int, set[int]] = {}
 
     def has(self, source: Source) -> bool:
+        """Returns whether the archive has the pack complete, and not marked as unreliable."""
         if not source.segment:
             blob = Blob.of_pack(source.pack)
             copy = blob.current_copy(self._marks)
@@ -95,7 +96,8 @@ def write_base(
     safeguards: archive_pb2.Safeguards | None = None,
     gap: tuple[str, int] = ("", 0),
 ) -> WrittenBase:
-    """Archives `state`, a copy of the group's state in a scratch folder of its own.
+    """Uploads a state snapshot (a base) with its packs; `state` is a copy in its own scratch
+    folder.
 
     The log must be archived, or skipped, up to the state's index. A
     merged pack with more than `parts_max` parts is uploaded itself. Evicted packs come from the

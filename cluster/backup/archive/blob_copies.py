@@ -47,6 +47,7 @@ class Blob:
 
     @classmethod
     def of_base(cls, file: archive_pb2.BaseFile) -> Blob:
+        """Describes the state or catalog file of a snapshot (a base) as a blob."""
         return cls(STATES, ((file.digest, file.size_bytes),))
 
     @property
@@ -164,7 +165,7 @@ def by_size[A, B](
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
-    """Returns whether these files exist and are the blob's files."""
+    """Returns whether the files at `paths` exist and have the blob's content."""
     with _opened(blob, [paths]) as files:
         return bool(files)
 

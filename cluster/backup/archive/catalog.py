@@ -57,7 +57,7 @@ class Catalog:
             self._connection.close()
 
     def add_segment(self, timeline: int, segment: archive_pb2.Segment) -> None:
-        """Adds the packs of the next segment."""
+        """Records where the archive has the packs that the next log segment adds."""
         for archived in segment.packs:
             if archived.parts:
                 self.add_merge(archived.pack.digest, archived.parts)

@@ -56,7 +56,7 @@ class Chain:
             self._note(segment)
 
     def begin_after(self, index: int) -> None:
-        """Restarts the digest chain after entry `index`, whose segment is unreadable.
+        """Resumes writing after entry `index`, whose segment is unreadable, with a new hash chain.
 
         A base must follow.
         """

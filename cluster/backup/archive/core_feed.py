@@ -232,6 +232,7 @@ class ArchiveFeed:
         return self.describe()
 
     async def report(self, report: archiver_pb2.ArchiverReport) -> None:
+        """Stores the archiver's report on its progress and problems, and updates the lag."""
         known = self._known
         known.has_report, known.written_bytes = True, report.written_bytes
         known.key_id = report.key_id

@@ -16,6 +16,7 @@ from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 
 
 def lfs_addition(oid: bytes, size: int) -> log_pb2.PackAddition:
+    """Describes an LFS file as a pack without an index, as the archive stores it."""
     return log_pb2.PackAddition(
         digest=lfs_name(oid), pack_bytes=size, encoding=log_pb2.PACK_ENCODING_FILE
     )
@@ -28,7 +29,7 @@ def is_lfs(pack: log_pb2.PackAddition) -> bool:
 def needed_files(
     state: Connection, repository_id: str | None = None
 ) -> Iterator[tuple[str, log_pb2.PackAddition]]:
-    """Yields each pack and LFS file of one or all repositories once, with a holder's id."""
+    """Yields each pack and LFS file of one or all repositories once, with one repository's id."""
     yield from live_additions(state, repository_id)
     last = b""
     for holder, row in live_lfs_rows(state, repository_id):

@@ -53,7 +53,7 @@ EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Moment:
-    """The last log time and the last index that a restore includes."""
+    """A restore point: the last log time and the last index that a restore includes."""
 
     time_ms: int = _NEVER
     index: int = _NEVER
@@ -65,6 +65,7 @@ class Moment:
         return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
     def includes(self, index: int, time_ms: int) -> bool:
+        """Returns whether the entry with this index and time is within the restore point."""
         return index <= self.index and corrected_ms(self.rewinds, index, time_ms) <= self.time_ms
 
 

@@ -29,6 +29,7 @@ _CLOCK_RATE_MAX = 1.05  # of this machine's clock against the clock of a lease's
 
 
 def lease_name(timeline: int, lease_ms: int) -> str:
+    """Returns the name of the object by which nodes announce the length of their write lease."""
     return f"{_LEASES}/{timeline}/{lease_ms}"
 
 

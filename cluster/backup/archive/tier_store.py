@@ -123,15 +123,16 @@ class TierStore(Archive):
                 raise ArchiveUnavailable(f"the store acknowledged {name}, but does not have it")
 
     def clusters(self) -> set[str]:
+        """Returns the ids of the clusters that are registered to use the tier."""
         return {one.name.rpartition("/")[2] for one in self.bucket.listing(CLUSTERS)}
 
     def note_position(self, cluster_id: str, position: Position) -> None:
-        """Records the position, so that an older copy of this cluster deletes nothing (rule D5)."""
+        """Records a cluster's progress, so that an outdated copy deletes nothing (rule D5)."""
         if not self.bucket.exists(name := position.name(cluster_id)):
             self.create(name)
 
     def positions(self, cluster_id: str, after: Position = START) -> list[Position]:
-        """Returns the recorded positions of a cluster, the newest last."""
+        """Returns the progress that a cluster has recorded in the tier, the newest last."""
         listed = self.bucket.listing(f"{POSITIONS}/{cluster_id}", after=after.name(cluster_id))
         found = (_POSITION.fullmatch(one.name.rpartition("/")[2]) for one in listed)
         return sorted(Position(int(one[1]), int(one[2])) for one in found if one)

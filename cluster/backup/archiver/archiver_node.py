@@ -64,6 +64,7 @@ class OwnNode:
         return _call(self._stub.AwaitBackup, request)
 
     def report(self, report: archiver_pb2.ArchiverReport) -> None:
+        """Sends the backup's progress and problems to the core."""
         _call(self._stub.ReportBackup, report)
 
     def report_tier(self, report: archiver_pb2.TierReport) -> None:

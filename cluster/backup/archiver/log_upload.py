@@ -94,7 +94,7 @@ class LogUpload:
                 self.archive_up_to(0)
 
     def write_receipt(self, *, recheck: bool = True) -> None:
-        """Archives everything that was acknowledged before this call, and records that.
+        """Archives everything acknowledged before this call, and writes a receipt that says so.
 
         With `recheck` it also replaces the purge notes that the store has lost.
         """

@@ -54,6 +54,7 @@ class RepeatedTasks:
         threading.Thread(target=self._repeat, args=arguments, name=name, daemon=True).start()
 
     def wake(self) -> None:
+        """Makes every thread run its step now."""
         for alarm in self._alarms:
             alarm.set()
 

@@ -22,7 +22,7 @@ class _Move(NamedTuple):
 
 
 class LaterMoves:
-    """The moves of folders in a directory's history, in their order."""
+    """The folder moves that happened after the restore point, in order."""
 
     def __init__(self, history: Iterable[Sequence[str]]) -> None:
         """Each row of `history` begins with action, subject, scope and detail."""

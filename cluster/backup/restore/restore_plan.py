@@ -155,7 +155,8 @@ class Plan:
 
     @property
     def known_until_ms(self) -> int | None:
-        """Returns the time after which pushes may be missing; None if the logs pass the moment.
+        """Returns the time after which pushes may be missing; None if the logs reach the restore
+        point.
 
         The directory does not count: it holds no pushes, and its log may have been idle for long.
         """
@@ -163,7 +164,9 @@ class Plan:
         return min((end for end in ends if end is not None), default=None)
 
     def damaged(self, lost: Mapping[bytes, str]) -> dict[str, str]:
-        """Returns the paths of the repositories that need a lost pack, each with a pack's fault."""
+        """Returns the paths of the repositories that need a lost pack, each with the cause of a
+        loss.
+        """
         query = (
             "SELECT coalesce(deleted_path, repository_id) || ' (deleted)' FROM repositories"
             " WHERE repository_id = ?"

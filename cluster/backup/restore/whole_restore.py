@@ -93,7 +93,10 @@ def dry_run(order: Order, folder: Path) -> Report:
 
 
 def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -> Report:
-    """Fills the data directory. `consent` gets the plan's report, and raises to refuse it."""
+    """Restores a whole cluster from the archive into the data directory.
+
+    `consent` gets the plan's report, and raises to refuse it.
+    """
     disk = order.disk
     with disk.locked(create=True), contextlib.ExitStack() as stack:
         refuse_noted(disk.data_dir)
@@ -327,7 +330,7 @@ def _refs(plan: Plan) -> dict[str, dict[str, str]]:
 
 
 def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
-    """Tries to fetch the packs that the archive does not list; returns the faults by digest."""
+    """Tries to download the packs that the archive does not list; returns the errors by digest."""
     lost = {}
     for group in plan.draft.storage:
         log = plan.groups[group].log

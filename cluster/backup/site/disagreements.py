@@ -45,6 +45,7 @@ class Disagreement:
         return cls(**{**fields, "relation": Relation(fields["relation"]), "sides": sides})
 
     def concerns(self, survivor: Survivor) -> bool:
+        """Returns whether one of the two logs is the survivor's."""
         return any(side.data_dir == str(survivor.data_dir) for side in self.sides)
 
     @property

@@ -27,8 +27,10 @@ Cuts = Mapping[int, int]  # by group: the index of its failing entry on the firs
 
 
 def check_drop(cuts: Cuts, survivors: Sequence[Survivor], lost: Collection[str]) -> None:
-    """Raises Rejected unless each member is among the `lost` nodes, or is a survivor that has not
-    applied the failing entries."""
+    """Raises Rejected if a surviving or unaccounted member may have applied the entries to drop.
+
+    Each member must be among the `lost` nodes, or be a survivor that has not applied them.
+    """
     if not cuts:
         raise Rejected(
             "this release can apply every entry on this disk, so there is none to drop",

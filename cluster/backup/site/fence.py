@@ -83,6 +83,7 @@ class Fence:
         return self._failure or "the archive does not answer in time"
 
     def describe(self, condition: core_pb2.CoreCondition) -> None:
+        """Adds to a node's status whether it is superseded, or lacks its write lease."""
         condition.superseded_by = self.superseded_by
         condition.awaits_archive = self._is_starting()
         if not self.superseded_by and not condition.awaits_archive:

@@ -1,4 +1,4 @@
-"""Asks the archive whether a cluster was superseded.
+"""Checks in the archive whether another cluster has taken over from this one.
 
 The cluster id finds the timeline, because the state of a node that catches up may still be in an
 earlier timeline.

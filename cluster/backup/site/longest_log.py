@@ -192,7 +192,10 @@ class LongestLog(ScratchState):
         self._agreed = max([self._agreed, *(one.index for one in same)])
 
     def gather_packs(self, held: set[bytes], folder: Path) -> set[bytes]:
-        """Writes the packs that are not `held` into `folder`. Returns those that are nowhere."""
+        """Collects the needed packs that are not `held` into `folder`.
+
+        Returns those that are nowhere.
+        """
         have = set(held)
         tail = (one for one in self._tail if not self.failing or one.index < self.failing.index)
         commands = (decode_command(one.data) for one in tail if one.kind == "command")

@@ -34,6 +34,7 @@ class OldSite:
         self._answers: dict[str, core_pb2.CoreStatus] = {}
 
     def ask(self) -> None:
+        """Fetches the status of each member of the old cluster."""
         asyncio.run(self._ask_all())
 
     async def _ask_all(self) -> None:
@@ -58,6 +59,7 @@ class OldSite:
 
     @property
     def silent(self) -> list[str]:
+        """Returns the old cluster's members that have not answered, apart from this survivor."""
         return sorted(self._members.keys() - self._answers.keys() - {self._survivor.node})
 
     @property

@@ -182,8 +182,9 @@ def changes_in(
     changes_max: int,
     known: KnownPacks | None,
 ) -> RepositoryChanges | None:
-    """Returns a repository's changes since `revision`, or None as `StateReader.changes_since` does.
-    The caller holds a transaction on state `generation`."""
+    """Returns a repository's changes since `revision`, or None; see `StateReader.changes_since`.
+    The caller holds a transaction on state `generation`.
+    """
     incarnation, counter = revision
     row = repository_in(connection, repository_id)
     if row is None or row.deleted or row.incarnation != incarnation or row.counter < counter:

@@ -1,4 +1,4 @@
-"""Queries that tell which objects a repository's refs have or had. They only read."""
+"""Queries the object ids that a repository's refs point to, or have pointed to. They only read."""
 
 from __future__ import annotations
 

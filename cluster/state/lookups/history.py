@@ -103,7 +103,7 @@ def history_from(
 def repositories_ever_at(
     storage: Connection, directory: Connection, paths: Range
 ) -> set[str] | None:
-    """Returns the ids of the repositories that have or had a path in the range; None if many."""
+    """Returns the repositories that have or had a path in the range; None if there are too many."""
     sources = [
         (directory, f"repository_id FROM paths WHERE {_IN_RANGE.format('path', '')}"),
         (storage, f"repository_id FROM repositories WHERE {_IN_RANGE.format('deleted_path', '')}"),

@@ -92,7 +92,7 @@ def left_values(connection: Connection, repository_id: str, then: int, now: int)
 
 
 def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | None]:
-    """Returns the number of the timeline at a log time, and the timeline that followed it."""
+    """Returns the number of the timeline current at a log time, and the next timeline, if any."""
     number = FIRST_TIMELINE
     if has_format(connection, RECOVERY_FORMAT):
         check_rows(connection, "timelines")

@@ -109,7 +109,7 @@ def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str,
 
 
 def last_erasure_index(connection: Connection) -> int:
-    """Returns the log index of the newest purge or `EndRetention`; 0 without one."""
+    """Returns the log index of the newest purge or erasure (`EndRetention`); 0 without one."""
     return max(last_purge_index(connection), retention_ended_at(connection))
 
 
@@ -129,7 +129,7 @@ def last_erasing_entry(connection: Connection) -> int:
 
 
 def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
-    """Returns the log index of the newest `EndRetention` after `after_index`; 0 without one."""
+    """Returns the log index of the newest erasure (`EndRetention`) after `after_index`, or 0."""
     if not has_format(connection, RECOVERY_FORMAT):
         return 0
     query = "SELECT max(log_index) FROM access_history WHERE log_index > ? AND action = 'erase'"

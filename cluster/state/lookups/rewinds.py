@@ -1,4 +1,8 @@
-"""Queries before and after log time is set back (machine/rewind.py). They only read."""
+"""Queries that find the effects of a clock jump, for an admin who sets log time back
+(machine/rewind.py).
+
+They only read.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ def tombstone_packs(connection: Connection, repository_id: str) -> list[bytes]:
 
 
 def issued_between(connection: Connection, after_ms: int, until_ms: int) -> list[CredentialRow]:
-    """Returns the stored tokens and keys of that period that have an expiry."""
+    """Returns the tokens and keys with an expiry that were created in this period."""
     query = "SELECT * FROM credentials WHERE expires_ms AND created_ms > ? AND created_ms <= ?"
     rows = connection.execute(f"{query} ORDER BY user, digest", (after_ms, until_ms))
     return list(map(CredentialRow._make, rows))

@@ -23,12 +23,12 @@ def timeline_starts(connection: Connection) -> dict[int, int]:
 
 
 def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
-    """Returns the timeline that wrote an entry, and so the incarnation of the entry's revision."""
+    """Returns the timeline in which an entry was written, which is its revision's incarnation."""
     return max(number for number, start in starts.items() if start <= log_index)
 
 
 def last_counters(connection: Connection, repository_id: str) -> dict[int, int]:
-    """Returns the counter at which each former incarnation of a repository ended."""
+    """Returns a repository's last revision counter in each earlier timeline (incarnation)."""
     if not has_format(connection, RECOVERY_FORMAT):
         return {}
     check_rows(connection, "incarnations", repository_id)

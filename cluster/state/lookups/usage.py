@@ -41,7 +41,10 @@ class Summary(NamedTuple):
 
 
 def summaries(storage: Connection, repository_ids: Collection[str]) -> dict[str, Summary]:
-    """Returns the summaries of living or deleted repositories. It reads no row of an LFS file."""
+    """Returns the size and last push time of each of these live or deleted repositories.
+
+    It reads no row of an LFS file.
+    """
     lfs = "(SELECT bytes FROM lfs_totals WHERE repository_id = value)"
     query = f"""SELECT value,
         (SELECT coalesce(sum(pack_bytes), 0) FROM packs WHERE repository_id = value),
@@ -135,7 +138,7 @@ def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple
 
 
 def changed_since(storage: Connection, then: Position, now: Position) -> set[str] | None:
-    """Returns the repositories that got a command since `then`; None if that is too long ago.
+    """Returns the repositories that a command addressed since `then`; None if that is too long ago.
 
     It reads the stored request results, because the history lacks the uploads of LFS files.
     """

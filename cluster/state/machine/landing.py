@@ -19,7 +19,7 @@ _EXTRA_DELETIONS_MAX = 8
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
-    """Applies a landing's bookkeeping: its node joins or leaves the branch's queue.
+    """Updates a branch's queue of nodes for a landing: a push that the server rebases onto it.
 
     If the branch has moved (`is_applied`), it also records which commit each pushed commit became.
     """
@@ -52,7 +52,7 @@ def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) 
 
 
 def drop(context: Context, repository_id: str) -> None:
-    """Forgets the landings of a repository that can no longer be undeleted."""
+    """Deletes the records of rebased pushes (landings) of a permanently deleted repository."""
     if has_format(context.connection, WORK_FORMAT):
         key = (repository_id,)
         context.connection.execute("DELETE FROM landed_commits WHERE repository_id = ?", key)

@@ -158,6 +158,7 @@ def new_repository(
 
 
 def not_found(repository_id: str) -> Applied:
+    """Builds the rejection for an unknown repository."""
     return Applied(
         rejection(
             log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND, f"repository {repository_id!a} not found"
@@ -166,6 +167,7 @@ def not_found(repository_id: str) -> Applied:
 
 
 def deleted(repository_id: str) -> Applied:
+    """Builds the rejection for a deleted repository."""
     return Applied(
         rejection(
             log_pb2.REJECTION_REASON_REPOSITORY_DELETED, f"repository {repository_id!a} is deleted"
@@ -174,12 +176,14 @@ def deleted(repository_id: str) -> Applied:
 
 
 def read_only(repository_id: str) -> Applied:
+    """Builds the rejection for a read-only repository."""
     return Applied(
         rejection(log_pb2.REJECTION_REASON_READ_ONLY, f"repository {repository_id!a} is read-only")
     )
 
 
 def exists(repository_id: str) -> Applied:
+    """Builds the rejection for a repository that already exists."""
     return Applied(
         rejection(
             log_pb2.REJECTION_REASON_REPOSITORY_EXISTS, f"repository {repository_id!a} exists"

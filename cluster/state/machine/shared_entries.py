@@ -35,14 +35,14 @@ def share_entry(
 
 
 def commands_in(command: log_pb2.Command) -> list[log_pb2.Command]:
-    """Returns a shared entry's member commands without its packs, or else just `command`."""
+    """Returns the commands that a combined (shared) entry contains, or else just `command`."""
     if command.HasField("shared_entry"):
         return [member.command for member in command.shared_entry.members]
     return [command]
 
 
 def results_in(result: log_pb2.Result) -> list[log_pb2.Result]:
-    """Returns the results of a shared entry's members in order, or else just `result`."""
+    """Returns the results for the commands of a combined (shared) entry, or else just `result`."""
     return list(result.shared_entry.results) if result.HasField("shared_entry") else [result]
 
 

@@ -14,7 +14,10 @@ from quorepo.internal.v1 import log_pb2
 
 
 def enable(context: Context, command: log_pb2.EnableTier) -> Applied:
-    """Enables the tier, with all files in its backlog. A retry with the same id does nothing."""
+    """Enables the cold storage tier, and queues all files for upload.
+
+    A retry with the same id does nothing.
+    """
     connection = context.connection
     if not command.tier_id:
         return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, "the tier has no id"))
@@ -64,7 +67,7 @@ def note_stored(context: Context, command: log_pb2.Stored) -> Applied:
 
 
 def release(context: Context, command: log_pb2.Release) -> Applied:
-    """Removes the rows of those files that nothing needs, so that `tier expire` may delete them.
+    """Deletes the tier's rows for files that nothing needs, so that `tier expire` may delete them.
 
     It also raises the epoch, so that no upload that began earlier can report a file as stored.
     """

@@ -288,5 +288,5 @@ def _with_head(repository: Repository, changes: Sequence[RefChange]) -> Reposito
 
 
 def first_head(branches: Sequence[bytes]) -> bytes:
-    """Returns which of a repository's first branches HEAD points to."""
+    """Chooses the default branch (HEAD) among a repository's first branches."""
     return next((name for name in _PREFERRED_HEADS if name in branches), branches[0])

@@ -49,7 +49,7 @@ class TableRanges:
         self._cached: list[Range] = []
 
     def find(self, key: Key) -> Range:
-        """Returns the range that holds a key."""
+        """Returns the checksummed key range that contains a key."""
         position = bisect.bisect(self._starts, key)
         if position:
             found = self._cached[position - 1]
@@ -94,11 +94,11 @@ class TableRanges:
             self._cached.clear()
 
     def build(self) -> int:
-        """Creates the ranges of a table that has none, and returns the sum of all hashes."""
+        """Computes and saves the checksums of a table that has none; returns their total."""
         return self._save_parts(self._cut(self.table.lowest_key, None))
 
     def drop(self) -> int:
-        """Deletes the table's saved ranges, and returns the sum of their hashes."""
+        """Deletes the saved checksums of the table's ranges, and returns their total."""
         query = "DELETE FROM local_sums WHERE name = ? RETURNING sum"
         dropped = self._connection.execute(query, (self.table.name,))
         return sum(STORED_SUM.unpack(stored)[0] for (stored,) in dropped)

@@ -85,7 +85,7 @@ class SummedTable:
 
     @functools.cached_property
     def lowest_key(self) -> Key:
-        """The key at which the first range starts."""
+        """The lowest possible key, at which the table's first checksummed range starts."""
         return tuple(_LOWEST[self.types[column]] for column in self.key)
 
     @functools.cached_property
@@ -116,7 +116,10 @@ class SummedTable:
         return prefix + self.lowest_key[len(prefix) :]
 
     def values(self, row: str = "") -> list[str]:
-        """Returns the SQL for each hashed value. In a trigger, `row` is `NEW.` or `OLD.`."""
+        """Returns an SQL expression for each column that goes into a row's hash.
+
+        In a trigger, `row` is `NEW.` or `OLD.`.
+        """
         return [
             # Such a total of sizes may be a float, and versions of SQLite round sums differently.
             f"CAST({row}{column} AS INTEGER)" if kind == "ANY" else row + column

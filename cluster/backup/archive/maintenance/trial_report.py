@@ -31,6 +31,7 @@ class Finding:
 
     @property
     def moments(self) -> str:
+        """A description of the period that may not be restorable."""
         if self.from_ms is None:
             return "no moment is lost"
         first = time_text(self.from_ms) if self.from_ms else "its beginning"
@@ -59,6 +60,7 @@ class Report:
         return not any(finding.fails for finding in self.findings)
 
     def document(self) -> dict[str, Any]:
+        """Returns the report as a JSON-compatible dict."""
         return {
             "passed": self.passed,
             "present_is_sound": self.present_is_sound,

@@ -217,7 +217,8 @@ def grants_on(
 
 
 def scopes_below(connection: Connection, path: str, kind: str = "") -> list[str] | None:
-    """Returns the scopes at or below a path that may have a policy of this kind, or else a grant.
+    """Returns the repositories and folders at or below `path` that may have a policy of `kind`, or
+    without `kind` a grant.
 
     Returns None for a large folder, which may have more repositories than the site has such rows.
     """

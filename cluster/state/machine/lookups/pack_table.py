@@ -110,7 +110,7 @@ def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) ->
 def live_additions(
     connection: sqlite3.Connection, repository_id: str | None = None
 ) -> Iterator[tuple[str, log_pb2.PackAddition]]:
-    """Yields each live pack once, as (id of a repository that has it, PackAddition)."""
+    """Yields each pack of the live and restorable repositories once, with one repository's id."""
     only, values = (
         ("", ()) if repository_id is None else ("AND repository_id = ?", (repository_id,))
     )
