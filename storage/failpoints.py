@@ -80,7 +80,7 @@ def enabled(name: str, action: Action, *, first_hit: int = 1) -> Iterator[None]:
 
 
 def hit_count(name: str) -> int:
-    """Returns how often the place was passed since it was enabled; 0 when it is not enabled."""
+    """Returns how often the failpoint was reached since it was enabled; 0 if it is not enabled."""
     point = _enabled.get(name)
     return 0 if point is None else point.hits
 

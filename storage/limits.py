@@ -170,15 +170,17 @@ class StorageLimits:
     )
 
     def inflated_bytes_max(self, pack_bytes: int) -> int:
-        """Returns the most that a pushed pack of this size may inflate to. A long history is over a
-        hundred GiB, but a few kilobytes must not keep a worker busy for as long.
+        """Returns the maximum total inflated size that is allowed for a pushed pack of this size. A
+        long history is over a hundred GiB, but a few kilobytes must not keep a worker busy for as
+        long.
         """
         return self.push_inflated_bytes_max or max(16 * GIB, 128 * pack_bytes)
 
 
 def exceeded(limits: StorageLimits, key: str, what: str) -> LimitExceeded:
-    """Returns the error for the limit `key`: `what` says what was too large,
-    factual and lowercase."""
+    """Returns the error for exceeding the limit `key`; `what` says what was too large, in factual
+    lowercase words.
+    """
     return LimitExceeded(
         f"{what}; limits.{key} is {getattr(limits, key)}",
         limit=f"limits.{key}",

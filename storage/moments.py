@@ -43,8 +43,9 @@ class Moment(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def split_address(address: str) -> tuple[str, Moment | None]:
-    """Returns the normalized path, and the moment if the address has
-    one. Raises InvalidArgument."""
+    """Splits a repository address into its normalized path and its optional `/at/...` point in
+    time. Raises InvalidArgument.
+    """
     path, at, when = address.partition(AT)
     if not at:
         return normalize_path(address), None
@@ -53,12 +54,12 @@ def split_address(address: str) -> tuple[str, Moment | None]:
 
 
 def path_of(address: str) -> str:
-    """Returns the normalized path of a repository, whether or not a moment follows it."""
+    """Returns the normalized repository path of an address, without any `/at/...` suffix."""
     return split_address(address)[0]
 
 
 def normalize_address(address: str) -> str:
-    """Normalizes the repository path of a read, and keeps the moment that may follow it."""
+    """Normalizes the repository path of a read, and keeps any `/at/...` suffix."""
     path, moment = split_address(address)
     return path if moment is None else f"{path}{AT}{moment}"
 

@@ -20,7 +20,9 @@ class MemoryCaches:
         return int(in_edge * self._fraction)
 
     def on_erasure(self, clear: Callable[[], None]) -> None:
-        """Registers a cache that holds repositories' content, and would outlast their packs."""
+        """Registers the `clear` function of a cache that holds repository content, so that `erase`
+        empties it.
+        """
         self._clears.append(clear)
 
     def erase(self) -> None:

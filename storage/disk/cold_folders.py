@@ -51,7 +51,7 @@ def use_mark(layout: GroupLayout, repository_id: str) -> Path:
 
 
 def pack_sizes(folder: Path) -> dict[bytes, int]:
-    """Returns the bytes of each pack and its index in a repository's folder."""
+    """Returns the size of each pack, including its index, in a repository's folder, by digest."""
     sizes: dict[bytes, int] = {}
     for path in (folder / _PACKS).glob("pack-*"):
         with contextlib.suppress(ValueError, FileNotFoundError):

@@ -107,15 +107,17 @@ class GroupLayout:
         self.lfs = self.state_dir / "lfs"  # made with the first file
 
     def repository(self, repository_id: str) -> Path:
-        """Returns the bare repository of that id."""
+        """Returns the path of the bare repository with that id."""
         return self.repositories / _folder_name(repository_id)
 
     def repository_text(self, repository_id: str) -> str:
-        """Returns the same path as text, which is several times cheaper to build."""
+        """Returns the path of a repository as a string, which is several times cheaper to build
+        than a `Path`.
+        """
         return f"{self.repositories}/{_folder_name(repository_id)}"
 
     def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-        """Returns the .pack and .idx of a promoted pack."""
+        """Returns the paths of a pack and its index in their repository."""
         repository = self.repository(repository_id)
         pack, index = pack_places(digest)  # each `/` between paths costs time
         return repository / pack, repository / index
@@ -127,12 +129,12 @@ class GroupLayout:
         return self.retired / f"{stem}.pack", self.retired / f"{stem}.idx"
 
     def quarantine_paths(self, digest: bytes) -> tuple[Path, Path]:
-        """Returns the .pack and .idx of a staged pack."""
+        """Returns the paths of a pack and its index in quarantine."""
         name = _checked_hex(digest)
         return self.quarantine / f"{name}.pack", self.quarantine / f"{name}.idx"
 
     def quarantine_derived(self, digest: bytes, kind: str) -> Path:
-        """Returns a derived file of a staged pack."""
+        """Returns the path of a derived file, such as a commit graph, for a pack in quarantine."""
         return self.quarantine / f"{_checked_hex(digest)}.{kind}"
 
     def retired_pack_paths(self, digest: bytes) -> tuple[Path, Path]:

@@ -40,7 +40,9 @@ def lfs_name(oid: bytes) -> bytes:
 
 
 def lfs_oid(name: bytes) -> bytes | None:
-    """Returns the oid in an `lfs_name`; None for the digest of a pack."""
+    """Extracts the LFS file's id from a tagged name (`lfs_name`); returns None for the digest of a
+    pack.
+    """
     return name[1:] if len(name) == DIGEST_BYTES + 1 and name.startswith(_TAG) else None
 
 
@@ -202,7 +204,9 @@ def lfs_folders(layout: GroupLayout) -> list[Path]:
 
 
 def lfs_oids_in(folder: Path) -> Iterator[bytes]:
-    """Yields the files in one of `lfs_folders`, regardless of the node's state."""
+    """Yields the ids of the LFS files on disk in one of `lfs_folders`, regardless of the node's
+    state.
+    """
     for name in os.listdir(folder):
         if len(name) == 2 * DIGEST_BYTES:
             with contextlib.suppress(ValueError):  # not a file of quorepo

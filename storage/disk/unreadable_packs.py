@@ -44,7 +44,9 @@ def take_unreadable(layout: GroupLayout) -> set[bytes]:
 
 
 def unmapped_marker(layout: GroupLayout, digest: bytes) -> Path:
-    """Returns the file that forbids mapping a pack, because reading it has killed a process."""
+    """Returns the path of the marker file that forbids mmap of a pack, because a read of its
+    mapping has killed a process.
+    """
     return layout.suspects / f"{digest.hex()}.unmapped"
 
 

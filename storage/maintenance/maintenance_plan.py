@@ -104,7 +104,8 @@ def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
 
 
 def without_history(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Leaves out the largest packs while each has far more objects than all smaller ones together.
+    """Excludes from a merge the largest packs, as long as each has far more objects than all
+    smaller ones together.
 
     Every replica inflates and hashes each object of a merged pack. For many versions of a large
     file, that costs far more than their packed bytes suggest.

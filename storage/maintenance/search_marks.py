@@ -17,7 +17,9 @@ _PACK_BYTES_MIN = 32 * 1024  # a smaller pack is searched faster than one more f
 
 
 def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
-    """Returns the bytes that a pack's last delta search covered; None without a readable mark."""
+    """Returns how many bytes the last delta search of a pack covered, according to its marker file;
+    None if that is missing or unreadable.
+    """
     try:
         return int(derived_path(pack_path, digest, SEARCHED_KIND).read_bytes())
     except OSError, ValueError:

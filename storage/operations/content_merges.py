@@ -43,9 +43,9 @@ class Contents:
         with_markers: bool,
         is_union: bool,
     ) -> bytes | None:
-        """Returns the merged content; None when there is a conflict. `with_markers` writes
-        conflicts into the file, as git does for the merge of merge bases; only binary files have
-        others then. `is_union` keeps the lines of both sides in place of a conflict.
+        """Merges the three versions, and returns the content, or None if there is a conflict.
+        `with_markers` writes conflicts into the file, as git does when it merges merge bases; then
+        only binary files conflict. `is_union` keeps the lines of both sides in place of a conflict.
         """
         from pygit2.enums import MergeFavor, MergeFlag
 

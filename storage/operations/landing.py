@@ -53,7 +53,7 @@ _ENCODING = re.compile(rb"^encoding (.*)$", re.MULTILINE)
 
 
 class Pushed(Struct):
-    """A verified push that waits to be put on top of a branch.
+    """A verified push that waits to be rebased or merged onto a branch.
 
     If `merges` is set, the push is merged into the branch instead of rebased onto it.
     """
@@ -64,7 +64,7 @@ class Pushed(Struct):
 
 
 class Landed(Struct, tag=True):
-    """The result of putting a push on top of a branch.
+    """The result of rebasing or merging a push onto a branch.
 
     The branch moves from `onto` to `tip`; the two are equal if the push brings nothing.
     """

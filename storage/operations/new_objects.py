@@ -96,7 +96,7 @@ class NewObjects:
         return oid
 
     def is_new(self, oid: bytes) -> bool:
-        """Returns whether the object was made here, and is not stored."""
+        """Returns whether the operation created the object, so that it is not stored yet."""
         return oid in self._new
 
     def get(self, oid: bytes) -> tuple[int, bytes]:
@@ -108,7 +108,7 @@ class NewObjects:
         return self._packs.get_checked(oid)
 
     def size(self, oid: bytes) -> int:
-        """Returns the bytes of an object's content. Raises NotFound."""
+        """Returns the size of an object's content, in bytes. Raises NotFound."""
         return len(self._new[oid][1]) if oid in self._new else self._packs.object_size(oid)
 
     def tree_of(self, commit: bytes) -> bytes:

@@ -48,8 +48,9 @@ _FSCK_WARNINGS_MAX = 5  # they are stored in the log
 
 
 class FileAction(Struct):
-    """One file change of a new commit: an `Action` whose content is a range (start, end) of the
-    commit's content."""
+    """One file change of a new commit, like `Action`, but with its content given as a byte range
+    (start, end) of the uploaded data.
+    """
 
     kind: str
     path: bytes
@@ -79,7 +80,7 @@ class CommitFiles(Struct, tag=True):
     own_urls: Sequence[str] = ()  # of the cluster, which `.lfsconfig` may name
 
     def read(self, action: int, offset: int, count: int) -> bytes:
-        """Returns a part of an action's content. Blocks."""
+        """Reads `count` bytes at `offset` of a file action's content. Blocks."""
         start, end = self.actions[action].content or (0, 0)
         start, end = start + offset, min(end, start + offset + count)
         if self.content_file is None:

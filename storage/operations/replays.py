@@ -112,7 +112,8 @@ class Replay:
         return made
 
     def check_not_undone(self, commit: bytes, next_step: str, **metadata: str) -> None:
-        """Raises Rejected if an applied commit brings back a change that the target has undone.
+        """Raises Rejected if a replayed commit would restore a change that the target branch has
+        reverted.
 
         git would skip the commit, but only its author knows whether the change is wanted again.
         """

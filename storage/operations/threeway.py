@@ -75,7 +75,7 @@ class ThreeWay:
         known: TargetMoves | None = None,
         moved: Mapping[bytes, bytes] | None = None,
     ) -> bytes | list[Conflict]:
-        """Returns the id of the merged tree, or what conflicts, in the order of the paths.
+        """Merges the trees, and returns the id of the result, or else the conflicts sorted by path.
 
         The attributes of `ours` hold, because git reads them from the work tree. `moved` has the
         new paths of files that the caller has moved in `theirs`. Call `check_carried` before the

@@ -29,12 +29,14 @@ class JoinedPack:
 
     @property
     def thin_object_count(self) -> int:
-        """The objects that clients sent."""
+        """The number of objects that clients sent, without the bases that were appended to complete
+        thin packs.
+        """
         return len(self._sent)
 
     @property
     def object_count(self) -> int:
-        """All objects."""
+        """The number of all objects, including appended bases."""
         return len(self._sent) + len(self._bases)
 
     def add(self, pack: bytes, index: bytes, thin_bytes: int) -> bool:

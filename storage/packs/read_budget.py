@@ -65,7 +65,8 @@ class ReadBudget:
 
     @property
     def is_spent(self) -> bool:
-        """Whether a larger budget would have let the read continue."""
+        """Whether the budget is exhausted, so that a larger one would have let
+        the read continue."""
         return min(self.objects_left, self.bytes_left, self.steps_left) < 0
 
     def charge(self, size: int) -> None:

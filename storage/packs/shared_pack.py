@@ -32,7 +32,8 @@ def file_identity(path: Path | str) -> FileIdentity | None:
 
 
 class SharedPack(Counted):
-    """The open files of a pack, and the key of the caches that depend on its bytes alone.
+    """The open files of a pack, shared by all repositories that hard-link it; it is also the key
+    for caches that depend only on the pack's bytes.
 
     The bytes are shared with the results, so `PackFile.is_sound` checks what those were read from.
     """

@@ -47,8 +47,9 @@ def fields(**values: object) -> dict[str, dict[str, object]]:
 
 
 def request_text(request_id: bytes) -> str:
-    """Returns a request id as clients see it and as every line has it: a UUID. Other
-    bytes: in hex."""
+    """Formats a request id as a UUID, as clients and log lines show it. Bytes of another length are
+    shown in hex.
+    """
     text = request_id.hex()
     if len(text) != 32:
         return text

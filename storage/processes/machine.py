@@ -43,8 +43,8 @@ def usable_memory_bytes(root: Path = _ROOT) -> int:
 
 
 def threads_max(pid: int | None = None, root: Path = _ROOT) -> int:
-    """Returns the processes and threads that a process's cgroups and its `ulimit -u` allow, by
-    default those of this one. It is `sys.maxsize` without a limit.
+    """Returns the maximum number of processes and threads that a process's cgroups and `ulimit -u`
+    allow; by default for this process. It is `sys.maxsize` without a limit.
     """
     process = f"proc/{pid or 'self'}"
     limits = [

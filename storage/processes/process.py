@@ -172,8 +172,9 @@ def report_io_error(error: BaseException) -> None:
 
 
 def cause_of(error: BaseException) -> str:
-    """Returns the name of the errno, the SQLite code or the refusal behind an
-    error; else DAMAGE."""
+    """Returns a short name for an error's cause: the errno name, the SQLite error name or a
+    QuorepoError's reason; otherwise DAMAGE.
+    """
     if isinstance(error, OSError):
         return errno.errorcode.get(error.errno or 0, type(error).__name__)
     if isinstance(error, QuorepoError):

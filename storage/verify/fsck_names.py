@@ -47,7 +47,8 @@ _NEEDLES = {
 
 
 def classify_name(name: bytes) -> Name:
-    """Returns all that is special about a name, as git's fsck sees it."""
+    """Returns flags for the ways in which git's fsck treats a file name specially,
+    such as `.git`."""
     return (_classified_before if len(name) <= _REMEMBERED_BYTES_MAX else _classified)(name)
 
 

@@ -153,9 +153,9 @@ class FsckPolicy:
         self._severities: dict[str, Severity] = {**_DEFAULTS, **self.overrides}
 
     def severity(self, message_id: str) -> Severity:
-        """Returns what to do about a message with this id, spelled as git does."""
+        """Returns the severity of the fsck message with this id, which is spelled as in git."""
         return self._severities[message_id]
 
     def allowed(self) -> dict[str, Severity]:
-        """Returns the messages that are no errors, with their severities."""
+        """Returns the fsck messages that are not treated as errors, with their severities."""
         return {key: severity for key, severity in self._severities.items() if severity != "error"}

@@ -54,7 +54,9 @@ class NeedsExcerpt(TooMuchWork):
 
 
 def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
-    """Returns a worker's result of `job`. Raises NeedsExcerpt if this read has none yet."""
+    """Returns the part of a large object that a worker has extracted with `job` for this read.
+    Raises NeedsExcerpt if this read has none yet.
+    """
     budget = current_budget()
     if isinstance(budget, ThreadBudget) and (key := job.key()) in budget.excerpts:
         return cast(T, budget.excerpts[key])

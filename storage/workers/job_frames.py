@@ -119,7 +119,9 @@ def body_size(header: bytes) -> int:
 
 
 def read_body(file: IO[bytes]) -> bytes | None:
-    """Returns the next body; None at the end of the stream, also in the middle of a frame."""
+    """Reads the body of the next frame; returns None at the end of the stream, even in the middle
+    of a frame.
+    """
     header = file.read(FRAME_HEADER.size)
     if len(header) < FRAME_HEADER.size:
         return None

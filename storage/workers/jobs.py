@@ -116,7 +116,9 @@ class Order(Struct):
         return cls(f"{type(job).__module__}:{type(job).__name__}", rest, slot, kept)
 
     def whole_repository(self, known: PackLists) -> PackSetDescription:
-        """Returns the repository with its full pack list, and stores that list in `known`."""
+        """Rebuilds the repository's full pack list from the packs that the worker remembers in
+        `known`, and stores the list there.
+        """
         kept = known.get(self.slot, ())[: self.kept]
         if len(kept) != self.kept:
             raise ValueError(f"the order counts on {self.kept} known packs, not {len(kept)}")

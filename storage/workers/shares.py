@@ -90,7 +90,7 @@ class Shares(_Tally):
         self.reserve = max(1, count_max // _FOR_OTHERS) if has_reserve else 0
 
     def has_capacity(self, caller: str) -> bool:
-        """Returns whether the caller gets another slot.
+        """Returns whether the caller's fair share allows it another slot.
 
         Any user may fill `count_max`. A reserve of a quarter lies above that, and a user gets a
         slot there only while it holds fewer than remain free. So a second flood leaves half of the

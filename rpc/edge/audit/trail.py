@@ -80,7 +80,9 @@ class Tally:
         return batch
 
     def lost(self, batch: _Batch) -> None:
-        """Records, at the start of the next batch, how many requests an unwritten batch had."""
+        """Adds an entry, at the start of the next batch, that records how many requests were lost
+        with a batch that could not be written.
+        """
         times, counts = zip(*batch.values(), strict=True)
         gap = Entry(action=_LEFT_OUT, detail="the node could not write its files")
         self._batch = {gap: [times[0], sum(counts)], **self._batch}

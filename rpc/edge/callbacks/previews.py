@@ -230,7 +230,7 @@ class PreviewReader:
         return self.now()
 
     async def view(self, path: str) -> RepositoryView:
-        """Returns the preview, if the normalized path is its path."""
+        """Returns the preview's view, if the normalized `path` is the preview's."""
         self.now()
         if path != self.preview.path:
             raise RepositoryNotFound(path)

@@ -56,7 +56,7 @@ class Callback:
 
 
 def record_of(callback: callback_pb2.Callback, secret: str, owner: bytes = b"") -> bytes:
-    """Returns the record of a callback for the directory."""
+    """Encodes a callback as the record that the directory stores."""
     return StoredCallback(callback=callback, secret=secret, owner=owner).SerializeToString()
 
 
@@ -66,7 +66,7 @@ def callbacks_on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback
 
 
 def authenticating(directory: Directory) -> list[Callback]:
-    """Returns all callbacks that decide on unknown callers, the longest path first."""
+    """Returns all login callbacks, which authenticate unknown callers, the longest path first."""
     return directory.remembered(_authenticating, directory)
 
 

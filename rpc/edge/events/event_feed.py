@@ -98,7 +98,7 @@ class EventFeed:
         return watcher.due.is_set()
 
     def skip(self, watcher: Watcher) -> None:
-        """Moves a watcher that has waited past the changes that do not concern it."""
+        """Advances a waiting watcher's cursor past the changes that do not concern it."""
         self.check_topics(watcher)
         if position := watcher.quiet_until if watcher.due.is_set() else self._position:
             watcher.stream.skip_to(position)

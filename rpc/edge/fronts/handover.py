@@ -28,7 +28,9 @@ _BUFFER_BYTES = 16 * 1024 * 1024
 
 
 class Endpoint(NamedTuple):
-    """A server of this process that takes connections which are already accepted."""
+    """A protocol handler with optional TLS, which serves connections that were already accepted,
+    possibly by another process.
+    """
 
     protocol: Callable[[], asyncio.BaseProtocol]
     tls: ssl.SSLContext | None = None

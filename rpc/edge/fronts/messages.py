@@ -77,7 +77,7 @@ class UseClaim(Message[bytes | None]):
 
 
 class TakeSlot(Message[None]):
-    """Holds a slot for an LFS download, or for a load from cold storage."""
+    """Acquires one of the edge's slots for an LFS download, or for a download from cold storage."""
 
     kind: Literal["download", "load"]
 
@@ -174,7 +174,9 @@ class GetActivity(Message[bytes]):
 
 
 class CancelRequest(Message[bytes]):
-    """Returns a serialized CancelRequestResponse; empty if the request does not run here."""
+    """Cancels a request, and returns a serialized CancelRequestResponse; empty if the request does
+    not run in this front.
+    """
 
     request_id: str
     admin: str

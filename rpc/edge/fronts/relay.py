@@ -95,8 +95,10 @@ class Relay:
         self._upstreams: dict[object, _Upstream] = {}  # by the task of the client's connection
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        """Returns the edge's answer. Without a whole one it breaks the client's connection,
-        because any status would claim to know what became of a write."""
+        """Forwards a request to the edge, and returns its response. If that is incomplete, it
+        breaks the client's connection, because any status would claim to know what became of a
+        write.
+        """
         if (upstream := self._upstreams.get(request.task)) is None:
             upstream = self._upstreams[request.task] = _Upstream(self._path)
             request.task.add_done_callback(lambda task: self._upstreams.pop(task).close())

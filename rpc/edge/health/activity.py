@@ -208,7 +208,9 @@ class Activity:
 
 
 def node_of(request_id: str) -> str:
-    """Returns the node that runs a request. Raises InvalidArgument."""
+    """Returns the node that runs a request, which is encoded in the request's id. Raises
+    InvalidArgument.
+    """
     node, _, number = request_id.partition("/")
     if not (node and number) or len(request_id) > 100:
         raise InvalidArgument(

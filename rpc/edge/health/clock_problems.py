@@ -39,7 +39,7 @@ def is_refused(offset_s: float) -> bool:
 
 
 def clock_text(offset_s: float, whose: str = "the other members") -> str:
-    """Returns how far a clock is off, for people."""
+    """Formats a clock's offset for people."""
     for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
         if abs(offset_s) >= 2 * seconds or unit == "seconds":
             break

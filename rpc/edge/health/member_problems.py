@@ -86,7 +86,9 @@ def _holders(status: cluster_pb2.GetStatusResponse) -> list[str]:
 
 
 def held_level(status: cluster_pb2.GetStatusResponse) -> Problem | None:
-    """Returns the problem that nodes were upgraded before the last upgrade was finished."""
+    """Returns a health problem if nodes were upgraded again before the previous upgrade was
+    finished.
+    """
     if not (stopped := stopped_by_hold(status)):
         return None
     # Through such a node, because the base release does not finish while a member is stopped.
@@ -102,7 +104,9 @@ def held_level(status: cluster_pb2.GetStatusResponse) -> Problem | None:
 
 
 def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:
-    """Returns the problem that members have a release whose Raft streams this one refuses."""
+    """Returns a health problem if some members run a release that is too old to replicate with this
+    one.
+    """
     old = [node for node in status.nodes if is_member(node) and is_too_old(node.level)]
     if not old:
         return None
@@ -132,7 +136,8 @@ def too_old_advice(nodes: Sequence[tuple[str, str]]) -> tuple[str, str]:
 
 
 def own_removal(status: cluster_pb2.GetStatusResponse) -> Problem | None:
-    """Returns the problem that the answering node was removed, and no longer sees the cluster.
+    """Returns a health problem if the answering node was removed, and so no longer sees the
+    cluster.
 
     The members refuse its calls, so to this node they seem to have no majority or broken links.
     """

@@ -57,8 +57,8 @@ class OwnStatus:
     async def core_status(
         self, timeout_s: float, *, this_node_only: bool = False
     ) -> core_pb2.CoreStatus:
-        """Returns the core's status, or a phase that says that it does not answer, with its
-        failure.
+        """Returns the core's status; if the core does not answer, a status that says so and gives
+        its last failure.
         """
         try:
             return await self._core.status(

@@ -32,7 +32,7 @@ class Problem:
     def of(
         cls, found: cluster_pb2.StateProblem | backup_pb2.BackupProblem | tier_pb2.TierProblem
     ) -> Problem:
-        """Returns a problem that the answering node has found and put into its status."""
+        """Converts a problem that the answering node reports in its status."""
         kind = _KINDS.get(found.kind) or NewerKind(found.kind)
         severity = next((known for known in SEVERITIES if known == found.severity), SEVERITIES[1])
         return cls(kind, severity, found.what, found.next_step)

@@ -22,7 +22,8 @@ def free_space(nodes: Sequence[str]) -> str:
 
 
 def continue_alone(status: GetStatusResponse) -> str:
-    """Returns the steps by which the survivor with the longest log begins a new cluster.
+    """Returns the commands with which an operator starts a new cluster from the surviving node with
+    the longest log.
 
     They are for a cluster that has lost its majority.
     """
@@ -47,7 +48,9 @@ def continue_alone(status: GetStatusResponse) -> str:
 
 
 def leave_old_cluster(status: GetStatusResponse) -> str:
-    """Returns the steps for the answering node after another cluster has replaced its own."""
+    """Returns the operator's steps for the answering node, after another cluster has superseded its
+    own.
+    """
     own = _asked(status)
     others = [node for node in status.nodes if node.other_cluster_id and node.member != "removed"]
     new = max(others, key=lambda node: node.other_cluster_removed_us, default=None)
@@ -62,7 +65,8 @@ def leave_old_cluster(status: GetStatusResponse) -> str:
 
 
 def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
-    """Returns the steps that add a node again after a take-over or a recovery removed it.
+    """Returns the commands with which an operator adds a node again, after a take-over or a
+    recovery removed it.
 
     The other site's nodes get no vote, so that no write waits for them.
     """

@@ -44,7 +44,7 @@ class Service:
 
 
 def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:
-    """Returns what git clients get from a node.
+    """Returns whether a node serves clones and pushes, judging by its status.
 
     Args:
         clock_offset_s: its clock against those of most members.

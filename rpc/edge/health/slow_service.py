@@ -16,7 +16,8 @@ _HARMLESS_TO_READS = {*MINOR, *TRANSIENT, Sign.DISK_STALLED, Sign.DISK_LOW, Sign
 
 @dataclasses.dataclass(slots=True)
 class SlowService:
-    """What a node knows about its reads, and about the other members, while it is slow.
+    """Decides whether this node stays in the load balancer while it is slow, from its own reads and
+    the other members' health.
 
     Not all slow nodes can leave the balancer. A node leaves only if another one was better at a
     health check, and that one has then forgotten any earlier check that made it leave.

@@ -45,7 +45,7 @@ class LfsLocks:
     origins: Origins
 
     async def lock(self, repository: str, path: str) -> tuple[LockRow, bool]:
-        """Returns the caller's new lock and True, or the lock that is in the way and False.
+        """Locks a file; returns the caller's new lock and True, or the existing lock and False.
 
         Raises: what `LfsFiles.writable` raises, InvalidArgument, LimitExceeded, OutcomeUnknown.
         """
@@ -151,7 +151,7 @@ def in_the_way(lock: LockRow) -> str:
 
 
 def locked_at(lock: LockRow) -> str:
-    """Returns the time as git-lfs wants it: RFC 3339, in seconds."""
+    """Formats a lock's time as git-lfs expects: RFC 3339, to the second."""
     return datetime.fromtimestamp(lock.locked_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 

@@ -27,7 +27,9 @@ class BusyPeriod(NamedTuple):
     last_bytes: int
 
     def postpones_repack(self, now_s: float, quiet_s: float) -> bool:
-        """Returns whether a repack still waits for `quiet_s` without a change."""
+        """Returns whether to postpone a repack because the repository has changed within `quiet_s`,
+        up to limits on the delay and on its growth.
+        """
         return (
             now_s < self.last_s + quiet_s
             and now_s < self.first_s + _WAIT_S_MAX

@@ -285,7 +285,8 @@ class PackSwitch:
         result: IngestResult | None,
         dropped: int,
     ) -> MaintenanceOutcome:
-        """Logs, counts and returns the outcome of an applied replacement of the packs `digests`."""
+        """Logs and counts a committed replacement of the packs `digests`, and
+        returns its outcome."""
         added = set() if result is None else {result.digest}
         going = set(digests) - added
         removed = [row for row in before if row.digest in going]

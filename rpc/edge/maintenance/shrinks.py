@@ -45,7 +45,7 @@ class Shrink(NamedTuple):
 
     @property
     def key(self) -> int:
-        """Identifies the packs in little memory."""
+        """A hash that identifies the planned packs, and takes little memory."""
         return hash((self.repository_id, self.digests))
 
     def choose(self, packs: Sequence[PackSize]) -> list[PackSize]:

@@ -77,7 +77,8 @@ class PeerChannels:
         self._ips: dict[str, set[str]] = {}  # of each channel; empty: gRPC looks the name up
 
     def set_route(self, address: str, ips: Sequence[str]) -> bool:
-        """Records where Raft reaches the node of `address`, for when its name does not resolve.
+        """Records the IP addresses at which Raft reaches the node of `address`, as a fallback for
+        when its name does not resolve.
 
         Returns whether that has changed.
         """
@@ -92,7 +93,7 @@ class PeerChannels:
         return next(filter(self._resolver.failure, hosts), "")
 
     def is_dns_stalled(self, addresses: list[str]) -> bool:
-        """Returns whether the lookups for all these addresses hang."""
+        """Returns whether the DNS lookups for all these addresses hang."""
         return self._resolver.is_stalled(map(host_of, addresses))
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
@@ -222,7 +223,7 @@ class PeerChannels:
 
 
 def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    """Returns the credential that a call came with; empty: none."""
+    """Returns the credential that a call came with, or "" if it has none."""
     value = dict(context.invocation_metadata() or ()).get("authorization")
     return value if isinstance(value, str) else ""
 

@@ -152,7 +152,9 @@ class ComparedHeads:
         return Head(found.commit, other.path, JoinedView(own, other, found.commit))
 
     async def is_ref(self, page: RepositoryPage, name: bytes) -> bool:
-        """Returns whether a whole head is the name of a ref. Raises as `named`."""
+        """Returns whether the whole text of a comparison's head is the name of a ref. Raises as
+        `named`.
+        """
         return is_ref(*await self._opened(page, name))
 
     async def _opened(self, page: RepositoryPage, name: bytes) -> tuple[RepositoryView, bytes]:

@@ -20,7 +20,9 @@ _WAIT_S = 6.0
 async def optional_answer[T](
     history: HistoryReads, view: RepositoryView, query: Query[T], wait_s: float | None = None
 ) -> tuple[T] | None:
-    """Returns a worker's answer in a tuple, or logs a failure or timeout and returns None."""
+    """Runs a query for an optional part of a page, and returns its result in a 1-tuple; logs a
+    failure or timeout and returns None.
+    """
     wait_s = wait_s or _WAIT_S
     try:
         async with asyncio.timeout(wait_s):

@@ -23,13 +23,13 @@ from quorepo.storage.errors import InvalidArgument
 
 
 def unquoted(raw: str) -> bytes:
-    """Returns the bytes of a part of a URL. Names in a repository need not be UTF-8."""
+    """Decodes the percent escapes in a part of a URL. Names in a repository need not be UTF-8."""
     return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))
 
 
 def is_browser(request: web.Request) -> bool:
-    """Returns whether a person opened this URL. Programs do not ask for XHTML; Java 17 asks for
-    HTML.
+    """Returns whether the request comes from a browser rather than from a program. Programs do not
+    ask for XHTML; Java 17 asks for HTML.
     """
     return "application/xhtml+xml" in request.headers.get("Accept", "")
 
@@ -64,15 +64,15 @@ class Page:
         return {unquoted(name): unquoted(value) for name, _, value in parts}
 
     def param_bytes(self, name: str) -> bytes:
-        """Returns a value of the query; empty if there is none."""
+        """Returns a query parameter as bytes; empty if it is missing."""
         return self._query.get(name.encode(), b"")
 
     def param(self, name: str, default: str = "") -> str:
-        """Returns a value of the query as text."""
+        """Returns a query parameter as text."""
         return self.param_bytes(name).decode("utf-8", "replace") or default
 
     def number(self, name: str, default: int, maximum: int) -> int:
-        """Returns a value of the query from 0 to `maximum`. Raises InvalidArgument."""
+        """Returns a query parameter as a number from 0 to `maximum`. Raises InvalidArgument."""
         given = self.param_bytes(name)
         if not given:
             return default

@@ -55,5 +55,7 @@ def _environment() -> jinja2.Environment:
 
 
 def render(template: str, values: dict[str, object]) -> bytes:
-    """Returns a page in UTF-8. A large page takes long: call it off the event loop."""
+    """Renders a template, and returns the page in UTF-8. A large page takes long: call it off the
+    event loop.
+    """
     return _environment().get_template(template).render(values).encode("utf-8", "backslashreplace")

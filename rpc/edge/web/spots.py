@@ -114,8 +114,8 @@ class Spot:
         return spot, rest
 
     def followed(self, history: History) -> Spot | None:
-        """Returns the entry that a symbolic link ends at, if the commit has it; any other entry
-        itself.
+        """Returns the final target of a symbolic link, if the commit has it; any other entry is
+        returned as it is.
         """
         spot, rest = self.resolved(history)
         return None if rest or spot.entry.mode == LINK_MODE else spot

@@ -23,7 +23,7 @@ _AGES = (
 
 
 def text(value: bytes | str) -> str:
-    """Returns a name on one line, with every character visible."""
+    """Formats a name on one line, with escape sequences for invisible characters."""
     return spelled_text(_decoded(value)).replace("\t", r"\x09").replace("\n", r"\x0a")
 
 
@@ -61,7 +61,7 @@ def _decoded(value: bytes | str) -> str:
 
 
 def short(oid: bytes | str) -> str:
-    """Returns the start of an object id, which is raw or in hex."""
+    """Abbreviates an object id, which may be raw or in hex."""
     return (oid if isinstance(oid, str) else oid.hex())[:_SHORT_ID]
 
 

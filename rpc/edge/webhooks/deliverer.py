@@ -74,7 +74,8 @@ class Deliverer:
         self._metrics = metrics
 
     def owner(self, webhook: Webhook, last_path: str = "") -> Identity | None:
-        """Returns the owner, or None if the owner's right ended with the repository's deletion.
+        """Returns the identity of the webhook's owner, or None if the owner's permission ended with
+        the repository's deletion.
 
         Raises PermissionDenied if the owner's right has ended otherwise, or Unavailable.
         """

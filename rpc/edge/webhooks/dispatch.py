@@ -100,7 +100,9 @@ class Dispatch:
         metrics.webhooks_paused.set_function(lambda: bool(self._lease and not self._lease.is_held))
 
     def job(self) -> BackgroundJob:
-        """Returns the job. In a new term, or after a failure, it begins at the saved cursors."""
+        """Returns the background job that delivers webhooks. In a new term, or after a failure, it
+        begins at the saved cursors.
+        """
 
         async def step() -> object:
             if not await self._has_webhooks():

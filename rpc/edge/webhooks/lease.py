@@ -9,7 +9,9 @@ _LEASE_S = 1.5
 
 
 class LeaseExpired(Exception):
-    """Raised instead of sending a request. The delivery waits, and has not failed."""
+    """Raised instead of sending a webhook request when this node's lease on sending has expired.
+    The delivery waits, and has not failed.
+    """
 
 
 class Lease:

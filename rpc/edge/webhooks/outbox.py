@@ -1,4 +1,5 @@
-"""The waiting deliveries of one webhook: in order for each repository, repositories side by side.
+"""The queue of one webhook's pending deliveries, which are sent in order for each repository and in
+parallel across repositories.
 
 The outbox holds only a part of a long backlog. The rest stays in the history.
 """

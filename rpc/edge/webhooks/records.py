@@ -133,7 +133,7 @@ def waiting_since(connection: Connection) -> list[int]:
 
 
 def stuck(connection: Connection, now_ms: int) -> list[str]:
-    """Returns the webhooks that need an admin, as health names them."""
+    """Returns the names of the webhooks that are stuck and need an admin, for the health report."""
     skips = set(skipped(connection))
     return [
         f"{name} on {path or 'a deleted repository, with / as its PATH'} ({why})"

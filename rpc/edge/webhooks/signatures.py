@@ -12,7 +12,9 @@ _ENCODED = b"whsec_"
 
 
 def signing_key(secret: bytes) -> bytes:
-    """Returns the key of Standard Webhooks. Raises InvalidArgument."""
+    """Returns the HMAC key for a Standard Webhooks signature: the secret, decoded from base64 if it
+    begins with `whsec_`. Raises InvalidArgument.
+    """
     if not secret.startswith(_ENCODED):
         return secret
     text = secret.removeprefix(_ENCODED).rstrip(b"=")

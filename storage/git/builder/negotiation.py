@@ -77,7 +77,8 @@ def negotiate(
 def negotiate_at_once(
     objects: PackSet, request: FetchRequest, tips: Sequence[bytes]
 ) -> Negotiation | None:
-    """Returns the result of `negotiate` if it takes only a few steps; else None.
+    """Negotiates a simple fetch without a worker; returns None if that would take more than a few
+    steps.
 
     This covers most clones, and clients that sent `done`. All wants must be `tips` or just behind
     them, and the client must not be shallow, though it may ask for depth 1.

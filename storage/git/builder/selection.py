@@ -86,7 +86,7 @@ class PackPart:
 
     @cached_property
     def bases(self) -> Sequence[int] | _HeaderBases:
-        """The number of each entry's delta base, or NOTHING."""
+        """For each entry, the entry number of its delta base, or NOTHING."""
         if changes := loaded_changes(self.pack):
             return changes.bases
         return _header_bases.get(self.pack) or _header_bases.setdefault(

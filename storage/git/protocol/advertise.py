@@ -186,8 +186,8 @@ def upload_pack_capabilities(object_format: ObjectFormat, head: bytes | None) ->
 
 
 def receive_pack_capabilities(*object_formats: ObjectFormat) -> bytes:
-    """Returns the space-separated list of receive-pack's advertisement. Of several formats the
-    first is that of the advertised ids, and the client names the one that it takes.
+    """Returns the space-separated capabilities of receive-pack's advertisement. Of several formats
+    the first is that of the advertised ids, and the client names the one that it takes.
     """
     formats = map(object_format_capability, object_formats)
     return b" ".join([*_RECEIVE_PACK, *formats, b"agent=" + AGENT])

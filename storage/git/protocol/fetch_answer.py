@@ -47,8 +47,9 @@ def sends_pack(request: FetchRequest, negotiation: Negotiation) -> bool:
 
 
 def fetch_preamble(request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Returns everything before the pack, or the whole answer when no
-    pack follows (`sends_pack`)."""
+    """Encodes the part of a fetch response before the pack, or the whole response if no pack
+    follows (`sends_pack`).
+    """
     if request.version == 2:
         return _preamble_v2(request, negotiation)
     if not request.wants:
@@ -63,7 +64,7 @@ def fetch_preamble(request: FetchRequest, negotiation: Negotiation) -> bytes:
 
 
 def fetch_epilogue(request: FetchRequest) -> bytes:
-    """Returns what follows the pack's last byte."""
+    """Encodes the part of a fetch response after the pack's last byte."""
     return FLUSH if request.side_band else b""
 
 

@@ -37,7 +37,7 @@ class ObjectFilter:
     only_type: int | None = None
 
     def combined_with(self, other: ObjectFilter) -> ObjectFilter:
-        """Returns the filter that keeps what both keep."""
+        """Returns a filter that keeps only the objects that both filters keep."""
         only_type = _agreed(self.only_type, other.only_type)
         return ObjectFilter(
             _smaller(self.blob_bytes_limit, other.blob_bytes_limit),

@@ -102,7 +102,7 @@ class PktLineReader:
         return bytes(self._buffer[start + 4 : start + length])
 
     def take_rest(self) -> bytes:
-        """Returns everything fed and not taken as a packet; the reader is empty afterwards."""
+        """Returns and removes the buffered bytes that were not parsed as packets."""
         rest = bytes(self._buffer[self._position :])
         self._buffer.clear()
         self._position = 0

@@ -203,7 +203,7 @@ class RefTable(Sequence[RefRow]):
 
     @classmethod
     def of(cls, rows: Sequence[RefRow], object_format: ObjectFormat) -> RefTable:
-        """Returns the table of rows that are sorted by name."""
+        """Builds a table from rows that are sorted by name."""
         if isinstance(rows, RefTable):
             return rows
         return cls(_blocks(rows, object_format.hash_bytes), object_format)
@@ -277,8 +277,8 @@ class RefTable(Sequence[RefRow]):
         return self._starts[number] + before
 
     def lines(self, form: Form, prefixes: Sequence[bytes] = ()) -> list[bytes]:
-        """Returns the lines of the refs whose name starts with one of `prefixes`, of all without
-        any.
+        """Returns the protocol lines of the refs whose names start with one of `prefixes`; without
+        prefixes, of all refs.
         """
         if not prefixes or b"" in prefixes:
             return [block.lines(form) for block in self.blocks]

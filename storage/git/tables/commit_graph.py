@@ -450,8 +450,8 @@ def _assign_generations(
 
 
 def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
-    """Returns the commit `oid` with this content, generation 0. Raises CorruptPack when it is no
-    commit.
+    """Parses the content of the commit `oid`, and leaves its generation number 0. Raises
+    CorruptPack when it is no commit.
     """
     width = 2 * hash_bytes
     if not content.startswith(b"tree "):

@@ -70,7 +70,7 @@ def read_verified(
 
 
 def has_derived(pack: PackFile, kind: str) -> bool:
-    """Returns whether there is a file of this kind; it may be damaged."""
+    """Returns whether the pack has a derived file of this kind; it may be damaged."""
     return _path(pack, kind).exists()
 
 

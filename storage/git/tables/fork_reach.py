@@ -82,9 +82,9 @@ class ReachabilityWalk:
     def has(
         self, reader: CommitReader, oid: bytes, spend: Callable[[], None] = lambda: None
     ) -> bool:
-        """Returns whether the stored object `oid` is reached. Only a tree or a blob makes the walk
-        read trees. `spend` is called before each step; if it raises, the next query continues
-        there.
+        """Returns whether the stored object `oid` is reachable, continuing the walk as needed. Only
+        a tree or a blob makes the walk read trees. `spend` is called before each step; if it
+        raises, the next query continues there.
         """
         if oid in self.found:
             return True

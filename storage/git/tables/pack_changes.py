@@ -263,7 +263,9 @@ class PackChanges:
             yield bisect_right(self._path_starts, place) - 1
 
     def first(self, number: int) -> int:
-        """Returns the rank of a commit that introduced the entry with this number, or NOTHING."""
+        """Returns the rank (topological index) of a commit that introduced the object with this
+        entry number, or NOTHING.
+        """
         return self._first[number]
 
     def brought_by(self, number: int, rank: int) -> Iterator[int]:
@@ -345,12 +347,14 @@ _changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
 
 
 def loaded_changes(pack: PackFile) -> PackChanges | None:
-    """Returns a pack's table if this process has opened it already."""
+    """Returns a pack's table of changes if this process has already loaded it."""
     return _changes.get(pack)
 
 
 def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
-    """Returns the table of a pack of `objects`; None until its file exists."""
+    """Loads a pack's table of the objects that each commit changed; returns None if its file is not
+    built yet.
+    """
     changes = _changes.get(pack)
     if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
         if not has_derived(pack, CHANGES_KIND):
@@ -379,7 +383,9 @@ def closed_pack_with(
 
 
 def changes_checksum(head: bytes) -> tuple[int, bytes]:
-    """Returns where the body of a table's file starts, and the SHA-256 that it must have."""
+    """Parses the header of a table's file, and returns the offset of its body and the expected
+    SHA-256.
+    """
     return _HEADER.size, _HEADER.unpack_from(head)[2]
 
 

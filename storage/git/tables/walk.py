@@ -41,7 +41,7 @@ def commits_between(
     tick: Tick | None = None,
     step: Callable[[], None] | None = None,
 ) -> CommitRange:
-    """Returns the commits that `wants` reach and `haves` do not.
+    """Returns the commits that are reachable from `wants` but not from `haves`.
 
     `tick` gets the number found so far. `step` is called for every commit that the walk passes.
     """

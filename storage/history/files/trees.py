@@ -59,7 +59,7 @@ def list_tree(
     with_folders: bool = False,
     after: bytes = b"",
 ) -> Iterator[Listed]:
-    """Yields the entries of the tree that lies at `folder`, those that come after the path `after`.
+    """Yields the entries of the tree at `folder` that sort after the path `after`.
 
     Not recursive: one level. Recursive: folders are listed only `with_folders`, before what is in
     them. Raises NotFound, InvalidArgument.

@@ -181,7 +181,7 @@ def open_with_new(repository: PackSetDescription, new: Sequence[NewPack]) -> Com
 
 
 def with_new(repository: PackSetDescription, stored: PackSet, new: Sequence[NewPack]) -> PackSet:
-    """Returns the objects of `stored` and of the new packs."""
+    """Returns a pack set with the objects of `stored` and of the new packs."""
     if not new:
         return stored
     objects = StackedPacks(stored, [_open_new(repository, pack) for pack in new])

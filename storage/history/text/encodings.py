@@ -19,7 +19,9 @@ def codec_named(name: bytes) -> str | None:
 
 
 def in_utf8(encoding: bytes, *texts: bytes) -> list[bytes] | None:
-    """Returns the texts in UTF-8; None if the encoding is unknown or a text is not in it."""
+    """Converts texts from `encoding` to UTF-8; returns None if the encoding is unknown or a text is
+    not valid in it.
+    """
     codec = codec_named(encoding)
     try:
         return None if codec is None else [text.decode(codec).encode() for text in texts]

@@ -15,7 +15,7 @@ def characters(text: bytes) -> str:
 
 
 def byte_count(text: str) -> int:
-    """Returns the number of bytes from which `characters` made this text."""
+    """Returns the length of the bytes from which `characters` decoded this text."""
     return len(text.encode("utf-8", "surrogateescape"))
 
 

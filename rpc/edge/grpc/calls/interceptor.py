@@ -91,7 +91,7 @@ _HEADER_TIMEOUT_S = 10
 
 
 def caller() -> Identity:
-    """Returns who makes the call that is being served; only inside a service method."""
+    """Returns the identity of the current call's sender; it works only inside a service method."""
     return required_request().identity
 
 

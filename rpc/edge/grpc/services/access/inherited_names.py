@@ -35,7 +35,8 @@ async def inherited_by(
 async def refuse_namesake(
     name: str, directory: Directory, integrations: Integrations, states: States
 ) -> None:
-    """Raises Rejected if a new user would get the rights of a removed one. Raises Unavailable.
+    """Raises Rejected if a new user would inherit the permissions of a removed user of the same
+    name. Raises Unavailable.
 
     A rule may also name a user who is yet to be added, as in a setup script.
     """

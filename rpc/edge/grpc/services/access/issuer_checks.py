@@ -122,8 +122,8 @@ def dropped_limits(
 def unnamed_changes(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> list[str]:
-    """Returns a warning for each setting that a replacement changes although its request left it
-    out.
+    """Returns a warning for each setting of an issuer that a replacement changes although the
+    request omits it.
     """
     return [
         f"{name} was not given, and changed from {getattr(old, name)} to {getattr(issuer, name)}"
@@ -133,7 +133,9 @@ def unnamed_changes(
 
 
 def narrowed_paths(issuer: access_pb2.Issuer, old: access_pb2.Issuer) -> list[str]:
-    """Returns the old paths that a replacement drops; all of them if it drops an operation."""
+    """Returns the paths on which a replaced issuer loses permissions; all its old paths if it loses
+    an operation.
+    """
     if set(old.operations).difference(issuer.operations):
         return list(old.below)
     return [path for path in old.below if path not in issuer.below]

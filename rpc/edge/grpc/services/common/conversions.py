@@ -23,7 +23,7 @@ _QUERY_DIGEST_BYTES = 8
 
 
 def revision_message(view: RepositoryView) -> common_pb2.Revision:
-    """Returns the revision that a view shows."""
+    """Converts the revision of a repository view to its API message."""
     return common_pb2.Revision(incarnation=view.row.incarnation, counter=view.row.counter)
 
 
@@ -78,14 +78,15 @@ def object_format_of(value: int) -> ObjectFormat | None:
 
 
 def timestamp(unix_ms: int) -> Timestamp:
-    """Returns a moment as the API shows it."""
+    """Converts Unix milliseconds to a protobuf Timestamp."""
     message = Timestamp()
     message.FromMilliseconds(unix_ms)
     return message
 
 
 def page_size(asked: int, default: int, at_most: int) -> int:
-    """Returns how many rows a page gets; more than `at_most` is cut, as AIP-158 wants.
+    """Returns the page size to use; a request for more than `at_most` is reduced to that, as
+    AIP-158 says.
 
     Raises:
         InvalidArgument: negative.

@@ -352,7 +352,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
     ) -> commit_pb2.IsAncestorResponse:
-        """Returns whether one commit leads to another."""
+        """Returns whether one commit is an ancestor of another."""
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
 

@@ -68,7 +68,9 @@ def refs_message(rows: Iterable[_Row]) -> ref_pb2.ListRefsResponse:
 
 
 def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"") -> Page:
-    """Returns the first `size` of the remaining refs, or fewer if they do not fit in a message."""
+    """Builds a page from the first `size` of the remaining refs, or fewer if they do not fit in a
+    message.
+    """
     refs = refs_message(row for _, row in left[:size]).refs
     count = fitting(refs)
     last_key = left[count - 1][0] if len(left) > count else b""
@@ -116,7 +118,8 @@ def left_by_date(
     descending: bool,
     count: int,
 ) -> tuple[list[tuple[bytes, _Row]], bytes]:
-    """Returns `count` refs that follow `after` by date, and the `revisions` of the next page.
+    """Returns the next `count` refs after `after` in a listing by date, and the `revisions` to
+    store in the next page's token.
 
     Refs that did not change since the first page come first, because their order is stable.
     Changed refs follow by name, because earlier pages may have skipped them. So the list omits no
