@@ -95,7 +95,7 @@ _IGNORED: Final[tuple[str, ...]] = (
     *("symrefTargetIsNotARef", "trailingRefContent", "badGpgsig", "badHeaderContinuation"),
 )
 
-# Flaws of form in old histories. None changes what a checkout writes or runs.
+# Harmless fsck errors in old histories. None changes what a checkout writes or runs.
 HARMLESS: Final[dict[str, Severity]] = dict.fromkeys(
     (
         *("badDate", "badDateOverflow", "badEmail", "badName", "badTimezone", "missingAuthor"),
