@@ -31,7 +31,7 @@ _BATCH = 1000
 
 
 def overlap(one: Resource, other: Resource) -> Resource | None:
-    """Returns the resource that lies within the other, if either does."""
+    """Returns the narrower of two resources if one contains the other; else None."""
     if other.path in (one.path, *Resource(one.path).scopes):
         return one
     return other if one.path in Resource(other.path).scopes else None
@@ -48,7 +48,9 @@ class AccessList:
     async def entries(
         self, resource: Resource, after: Position = START
     ) -> AsyncIterator[tuple[Position, AccessEntry | None]]:
-        """Yields each candidate after a position, with its entry; None if it has no access."""
+        """Yields, after a cursor, each user or service that may have access, with its entry or
+        None.
+        """
         if not after[0]:
             others = [*self._file_users(resource), *await self.external(resource)]
             by_position = {("", f"{one.kind} {one.name}", one.path): one for one in others}
@@ -71,7 +73,9 @@ class AccessList:
         return None
 
     async def external(self, resource: Resource) -> list[AccessEntry]:
-        """Returns the bindings, issuers, login callbacks and forges that admit unnamed callers."""
+        """Returns the bindings, issuers, login callbacks and forges that admit callers who are not
+        users.
+        """
         return [
             *await self._issuers(resource),
             *await self._login_callbacks(resource),

@@ -1,7 +1,4 @@
-"""Evaluates bindings, which map a CI token's claims to repositories, operations and refs.
-
-Must not know who signed the claims, or the time.
-"""
+"""Evaluates bindings, which map a CI token's claims to repositories, operations and refs."""
 
 from __future__ import annotations
 
@@ -46,7 +43,7 @@ class _Bound(NamedTuple):
 
 
 def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Binding]:
-    """The bindings of an issuer, by name."""
+    """Returns the bindings of an issuer, by name."""
     rows = directory.rows(access.policies_on, BINDING, ("/",))
     own = sorted(row for row in rows if row.name.startswith(f"{issuer}/"))
     return [access_pb2.Binding.FromString(row.record) for row in own]
@@ -176,7 +173,9 @@ def _limited_to_owner(
 
 
 def check_limit(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
-    """Raises InvalidArgument if the binding would be one too many."""
+    """Raises InvalidArgument if the binding would exceed the limits on the number or size of
+    bindings.
+    """
     rows = directory.rows(access.policies_on, BINDING, ("/",))
     others = [row for row in rows if row.name != f"{issuer}/{binding.name}"]
     next_step = "remove some, or join some with a list or a glob"
@@ -193,7 +192,7 @@ def check_limit(directory: Directory, issuer: str, binding: access_pb2.Binding) 
 def likely_mistakes(
     directory: Directory, binding: access_pb2.Binding, issuer_url: str
 ) -> Iterator[str]:
-    """Warnings about a binding that is valid, and may not do what its admin wants."""
+    """Returns warnings about a binding that is valid, but may not do what its admin wants."""
     if not is_known(issuer_url):
         yield (
             "quorepo does not know this issuer's claims; if outsiders get tokens from it too, "

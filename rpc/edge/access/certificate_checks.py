@@ -1,7 +1,7 @@
 """Finds out why clients would refuse a listener's certificate: its chain, names or key.
 
 This is a diagnosis, and grants no trust. A verifier cannot replace it, because the node often lacks
-the root CA that its clients have. Must not know files or listeners.
+the root CA that its clients have.
 """
 
 from __future__ import annotations
@@ -72,7 +72,9 @@ class Authorities:
         return _issuers(certificate, self._by_name.get(_comparable(certificate.issuer), []))
 
     def roots_of(self, certificate: x509.Certificate) -> list[x509.Certificate]:
-        """Returns the known issuers that clients have themselves, so a server need not send."""
+        """Returns the issuers of a certificate that clients already trust, so that a server need
+        not send them.
+        """
         issuers = self.issuers_of(certificate)
         return [one for one in issuers if one in self.of_cluster or _is_root(one)]
 

@@ -1,6 +1,5 @@
-"""Decides whether a listener takes a new certificate from its files, and what it warns of.
-
-Must not read files, or know how a certificate is served.
+"""Decides whether a TLS listener switches to a new certificate from its files, and what it warns
+of.
 """
 
 from __future__ import annotations
@@ -60,7 +59,9 @@ class CertificateChoice:
         self._changed_at = datetime.datetime.min.replace(tzinfo=datetime.UTC)
 
     def objections(self, offered: _Certificates, now: datetime.datetime) -> list[Defect]:
-        """Returns why the served certificate is better than the offered one; usually nothing."""
+        """Returns the defects for which a new certificate must not replace the working one in
+        use.
+        """
         if not self._served or self._assess(self._served, now).evident:
             return []
         return self._assess(offered, now).evident

@@ -100,7 +100,7 @@ class CommitKeys:
     limits: StorageLimits
 
     async def keyring(self, key_ids: Collection[str]) -> Keyring:
-        """The server's keys, and those among `key_ids` that a user may use now."""
+        """Returns the server's keys, and those among `key_ids` that a user may use now."""
         directory, users = self.directory, self.users_file.users
         found: dict[str, list[bytes]] = {
             key_id: [] for key_id in key_ids if users.find(Proof("key", bytes.fromhex(key_id)))
@@ -112,11 +112,17 @@ class CommitKeys:
         return found | self.server.keyring
 
     def signs(self, view: RepositoryView, ref: bytes) -> bool:
-        """Whether a rule requires the server to sign the commits that it makes for a ref."""
+        """Returns whether a rule requires the server to sign the commits that it makes for a
+        ref.
+        """
         return signs_commits(self.directory, Resource(view.path, view.repository_id), ref)
 
     async def signer(self, view: RepositoryView, caller: str, copied: list[ListSigners]) -> Signer:
-        """The signer for one job, which may need no signature. Raises what workers raise."""
+        """Returns the server's signing key for one job, with the public keys for the commits that
+        it copies.
+
+        Raises what workers raise.
+        """
         ids: set[str] = set()
         for job in copied:
             ids |= (await self.workers.run(job, view.describe(), self.limits.worker_timeout_s))[0]

@@ -29,7 +29,10 @@ class DemoLink:
         self._read_code = ExternalCall("the folder of auth.tokens_file", self._code)
 
     async def holder(self, code: bytes) -> Identity:
-        """Returns the demo's admin if `code` is the link's code. Raises Unauthenticated."""
+        """Returns the demo's admin if `code` is the one in the sign-in link.
+
+        Raises Unauthenticated.
+        """
         own = await self._read_code.run(STALLED_S)
         identity = self._users_file.users.with_token(_USER, b"")
         if not own or not hmac.compare_digest(own, code) or identity is None:

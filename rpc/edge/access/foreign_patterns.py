@@ -1,4 +1,4 @@
-"""Translates a pattern in another tool's syntax into quorepo's patterns, as advice. Pure.
+"""Translates a pattern in another tool's syntax into quorepo's patterns, as advice. It does no I/O.
 
 It knows lists, the shell's braces, `**/`, and simple regular expressions. A wildcard cannot count,
 so a translation may match more refs than the original.

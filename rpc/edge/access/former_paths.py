@@ -1,4 +1,4 @@
-"""Finds the repository that git gets at a former path, and words the advice to use the new one.
+"""Resolves a renamed repository's former path, and tells git's users the new one.
 
 A former path is served in place, because git drops its credentials at a redirect. Checks no right,
 so the calling code must show a new path only to those who may read it.
@@ -23,7 +23,9 @@ _SPECIAL = re.compile(r"[.^$*+?()[{|\\]")  # in POSIX's extended regular express
 
 
 def moved_from(directory: Directory, path: str) -> Resource | None:
-    """Returns the repository that a rename took from a normalized path, while that is free."""
+    """Returns the repository that was renamed from a normalized path, unless another has that path
+    now.
+    """
     return None if directory.resource(path).repository_id else directory.renamed_from(path)
 
 

@@ -35,7 +35,9 @@ def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
 
 
 def grants_on(directory: Directory, account: str, resource: Resource) -> list[GrantRow]:
-    """Returns the grant that decides on a resource, for the user, each group and `@anyone`."""
+    """Returns the most specific grant on a resource for the user, each of its groups and
+    `@anyone`.
+    """
     found = directory.rows(access.grants_on, subjects_of(directory, account), resource.scopes)
     return deciding_grants(in_force(directory, found, resource), resource)
 
@@ -43,7 +45,9 @@ def grants_on(directory: Directory, account: str, resource: Resource) -> list[Gr
 def in_force(
     directory: Directory, grants: Iterable[GrantRow], resource: Resource
 ) -> list[GrantRow]:
-    """Returns the grants, without the creator's if its user may not write in the folder."""
+    """Returns the grants, but omits a creator's admin grant while that user may not write in the
+    folder.
+    """
     return [
         grant
         for grant in grants
@@ -53,7 +57,7 @@ def in_force(
 
 
 def role_on(directory: Directory, account: str, resource: Resource) -> Role:
-    """The highest role among a user's grants on a resource."""
+    """Returns the highest role among a user's grants on a resource."""
     return highest(grant.role for grant in grants_on(directory, account, resource))
 
 
@@ -67,7 +71,10 @@ def former_role_on(directory: Directory, account: str, resource: Resource) -> Ro
 
 
 def granted_role(directory: Directory, identity: Identity, resource: Resource) -> Role:
-    """The role that a caller has by grants. A stale directory grants a user of the file none."""
+    """Returns the role that a caller has by grants.
+
+    A stale directory grants a user of the file none.
+    """
     if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
         return "none"
     return directory.remembered(_effective_role, directory, identity.account, resource)
@@ -81,7 +88,7 @@ def _effective_role(directory: Directory, account: str, resource: Resource) -> R
 
 
 def is_public(directory: Directory, resource: Resource) -> bool:
-    """Whether the resource is a repository that `@anyone` may read, and so every caller."""
+    """Returns whether the resource is a repository that `@anyone` may read, and so every caller."""
     return (
         not (resource.path.endswith("/") or is_sealed(directory, resource))
         and granted_role(directory, ANONYMOUS, resource) != "none"
@@ -91,7 +98,7 @@ def is_public(directory: Directory, resource: Resource) -> bool:
 def may(
     directory: Directory, identity: Identity, action: Action, resource: Resource = EVERYTHING
 ) -> bool:
-    """Whether the caller has a right, by what this node knows now."""
+    """Returns whether the caller may do `action` on a resource, by this node's state."""
     if action == "create":  # a grant on a former repository at this path does not count
         resource = Resource(resource.path)
     # Such a credential must never open another repository.
@@ -121,8 +128,11 @@ def widest_administered(
 
 
 def administers(directory: Directory, identity: Identity, resource: Resource) -> bool:
-    """Whether the caller is an admin of the resource or above it. A narrower grant does not take
-    that away, or an admin of a path could shut out the admins of `/`."""
+    """Returns whether the caller is an admin of the resource or above it.
+
+    A narrower grant does not take that away, or an admin of a path could shut out the admins of
+    `/`.
+    """
     return widest_administered(directory, identity, resource) is not None
 
 

@@ -1,8 +1,7 @@
 """Authenticates guests: callers whose token or SSH key only an HTTP callback knows.
 
-Owns which callbacks see a credential, and how long their answers count. A guest has no account, so
-no grant holds for it. Must not know the cluster's own credentials: `rpc/edge/access/logins.py`
-keeps those away from here.
+A guest has no account, so no grant holds for it. The cluster's own credentials never get here
+(`rpc/edge/access/logins.py`).
 """
 
 from __future__ import annotations
@@ -103,7 +102,8 @@ class Guests:
         self._known: OrderedDict[tuple[Callback, Credential, str], _Guest] = OrderedDict()
 
     async def identify(self, credential: Credential, path: str) -> Identity:
-        """Asks the callbacks that cover a normalized path, the narrowest first, until a yes.
+        """Authenticates a credential by the login callbacks of a normalized path, the narrowest
+        first.
 
         SSH shows a key before it names a path. All callbacks are asked then, since a public key is
         no secret, and a yes opens only the connection.
@@ -248,7 +248,7 @@ class _Guest:
 
 
 def credential_of(identity: Identity) -> Credential | None:
-    """The credential that a guest presented; None for any other caller."""
+    """Returns the credential that a guest presented; None for any other caller."""
     return identity.revalidator.credential if isinstance(identity.revalidator, _Guest) else None
 
 

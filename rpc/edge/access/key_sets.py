@@ -1,6 +1,6 @@
 """Fetches and parses an issuer's public keys (JWKS, RFC 7517) through OpenID Connect discovery.
 
-The answers are not trusted, and an error never quotes them. Must not know where keys are stored.
+The answers are not trusted, and an error never quotes them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def discovered_keys(sender: Sender, url: str) -> Published:
 
 
 def keys_of(jwks: bytes) -> list[str]:
-    """The usable keys of a JWKS as PEM, sorted so that their order is no change.
+    """Returns the usable keys of a JWKS as PEM, sorted so that their order is no change.
 
     Raises: InvalidArgument if there is none.
     """

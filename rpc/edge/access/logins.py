@@ -1,8 +1,7 @@
 """Authenticates callers for every protocol: a token or an SSH key becomes an `Identity`.
 
 This node's file of users is asked first and needs no cluster. Then come the directory's users, and
-signed tokens. Only a credential that is none of these goes to callbacks. Must not know what a
-caller may do.
+signed tokens. Only a credential that is none of these goes to callbacks.
 """
 
 from __future__ import annotations
@@ -109,7 +108,7 @@ class _Refused(NamedTuple):
 
 
 def no_credential() -> Unauthenticated:
-    """The answer to a caller that presented nothing."""
+    """Returns the error for a caller that presented no credential."""
     return Unauthenticated("no credential", next_step=_NEXT_STEP)
 
 
@@ -142,7 +141,8 @@ class Logins:
     async def by_header(
         self, authorization: str | None, repository: str | Callable[[], Awaitable[str]] = ""
     ) -> Identity:
-        """The caller behind an `Authorization` header, or the same value in gRPC's metadata.
+        """Authenticates a caller by its `Authorization` header, or the same value in gRPC's
+        metadata.
 
         `repository` is the path that the request names: its callbacks may know the token.
         """
@@ -272,7 +272,7 @@ class Logins:
         return identity
 
     async def by_key(self, key: bytes) -> Identity:
-        """The owner of a public key, in the bytes that SSH sends."""
+        """Authenticates a caller by a public key, in the bytes that SSH sends."""
         proof = Proof("key", hashlib.sha256(key).digest())
         try:
             return await self._log_in((proof,), False)
@@ -307,7 +307,7 @@ class Logins:
         return in_file or self._replicated(identity.proof, overtime_ms)
 
     def as_maker(self, identity: Identity) -> Minted:
-        """The claims that a token inherits when this caller mints it."""
+        """Returns the claims that a token inherits when this caller mints it."""
         proof = identity.proof
         if proof is None:
             raise PermissionDenied(f"{identity.user!r} is not a cluster user and cannot mint")

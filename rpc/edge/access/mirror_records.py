@@ -43,7 +43,7 @@ class FolderOptions(msgspec.Struct, frozen=True):
 
     @property
     def advice_to_serve_stale(self) -> str:
-        """The next step that lets this folder serve its last known refs."""
+        """The advice for an error that tells how to let this folder serve its last known refs."""
         command = f"quorepo mirror resume --no-refuse-stale {last_argument(self.path)}"
         return f"an admin can allow old refs with: {command}"
 
@@ -81,8 +81,10 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def lineage(self) -> str:
-        """The id of these settings. A new credential keeps it, so that a run under way
-        continues."""
+        """The id of these settings, which changes when the mirror is reconfigured.
+
+        A new credential keeps it, so that a run under way continues.
+        """
         return self.continues or self.request_id
 
     @property
@@ -106,7 +108,9 @@ class MirrorRecord(msgspec.Struct, frozen=True):
         return self.folder.refuse_stale if self.folder else bool(self.refuses_as_orphan)
 
     def url_for(self, path: str) -> str:
-        """The source of a repository below this folder; empty if the folder does not follow it."""
+        """Returns the source of a repository below this folder; empty if the folder does not follow
+        it.
+        """
         assert self.folder is not None
         rest = path.removeprefix(self.folder.path)
         is_chosen = any(fnmatchcase(rest, each) for each in self.folder.repositories or ("*",))
@@ -115,7 +119,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
 
 def folder_of(directory: Directory, path: str) -> MirrorRecord | None:
-    """The nearest mirrored folder above a normalized path, if it follows that path."""
+    """Returns the nearest mirrored folder above a normalized path, if it follows that path."""
     return directory.remembered(_folder_of, directory, path) if directory.is_in_use else None
 
 
@@ -131,12 +135,16 @@ def nearest_folder(directory: Directory, path: str) -> MirrorRecord | None:
 
 
 def has_seals(directory: Directory) -> bool:
-    """Whether any folder or repository is closed to the cluster's own readers."""
+    """Returns whether a forge, instead of the cluster's grants, decides who may read any folder or
+    repository.
+    """
     return directory.is_in_use and bool(directory.rows(any_sealed))
 
 
 def is_sealed(directory: Directory, resource: Resource) -> bool:
-    """Whether only admins, and the clients that a forge admits, have rights on a repository."""
+    """Returns whether a repository is open only to admins and to the clients that its forge
+    admits.
+    """
     return directory.is_in_use and directory.remembered(_is_sealed, directory, resource)
 
 
@@ -153,7 +161,7 @@ def _is_sealed(directory: Directory, resource: Resource) -> bool:
 
 
 def is_below_seal(directory: Directory, path: str) -> bool:
-    """Whether clients may present a forge's credential at a normalized path."""
+    """Returns whether a forge authenticates the clients at a normalized path."""
     rows = directory.rows(policies_on, MIRROR, directory.resource(path).scopes)
     return any(decoded(row.record).is_sealed for row in rows)
 

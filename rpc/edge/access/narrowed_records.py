@@ -1,4 +1,6 @@
-"""Narrows a restored issuer or callback, so that it regains no right that it lost later."""
+"""Restricts an issuer or callback from a backup, so that a restore brings back no right that it
+lost later.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +30,12 @@ def _within(paths: Sequence[str], others: Sequence[str]) -> list[str]:
 
 
 def narrowed_callback(then: bytes, later: bytes) -> bytes:
-    """Returns the restored callback `then` with the secret and owner of `later`. It authenticates
-    callers only if `later` does too. If its URL was given up since, it is stopped: a removal would
-    leave its path open."""
+    """Returns a callback's restored record `then`, with the secret and owner of its newer record
+    `later`.
+
+    It authenticates callers only if `later` does too. If its URL was given up since, it is stopped:
+    a removal would leave its path open.
+    """
     old, new = StoredCallback.FromString(then), StoredCallback.FromString(later)
     has_its_url = new.callback.url == old.callback.url
     old.secret = new.secret or old.secret

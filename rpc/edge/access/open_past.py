@@ -35,8 +35,11 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
 def readable_since_ms(
     directory: Directory, identity: Identity, resource: Resource, created_ms: int
 ) -> int:
-    """The time after which a visible ref must have reached an object for this reader to get it by
-    its id. 0: the caller may read the past. `created_ms` is the repository's."""
+    """Returns the time after which a visible ref must have reached an object, for this reader to
+    get it by its id.
+
+    It is 0 if the caller may read the past. `created_ms` is the repository's.
+    """
     if may(directory, identity, "write", resource):
         return 0
     grace_ms = (directory.now_ms() // _GRACE_STEP_MS - 1) * _GRACE_STEP_MS
@@ -85,7 +88,7 @@ def _own_access_times(
 
 
 def past_change(resource: Resource, *, is_open: bool, to_anyone: bool) -> ChangeAccess:
-    """The change that opens or closes a repository's past."""
+    """Returns the change that opens or closes a repository's past."""
     setting = _CLOSED if not is_open else _TO_ANYONE if to_anyone else _TO_READERS
     policy = SetPolicy(
         kind=PAST, scope=resource.repository_id, record=setting.encode(), summary=setting

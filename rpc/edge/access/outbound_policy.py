@@ -25,7 +25,8 @@ class OutboundPolicy:
         self._may_send_until = -math.inf
 
     async def reason(self, *, learner_may: bool = False) -> str:
-        """Why this node must send nothing now; empty if it may. Ask before each request.
+        """Returns why this node must not call other servers now; empty if it may. Ask before each
+        request.
 
         `learner_may`: the request serves this node's own callers, which a learner has too.
         """
@@ -35,7 +36,9 @@ class OutboundPolicy:
             return f"this node's core does not answer: {error.message}"
 
     async def known_reason(self, *, learner_may: bool = False) -> str:
-        """Returns what `reason` does, but raises QuorepoError if the core does not answer."""
+        """Returns why this node must not call other servers, and raises QuorepoError if the core
+        does not answer.
+        """
         if self.is_rehearsal:
             return "this cluster is a rehearsal"
         if (asked := time.monotonic()) < self._may_send_until:

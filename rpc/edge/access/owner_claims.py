@@ -54,12 +54,16 @@ ONLY_PEOPLE = access_pb2.ClaimCondition(claim="sub", globs=[f"{n}*" for n in ran
 
 
 def is_known(issuer_url: str) -> bool:
-    """Whether we know who can get which claims from this issuer."""
+    """Returns whether the issuer is a well-known platform, for which we know who can get which
+    claims.
+    """
     return urlsplit(issuer_url).hostname in _KNOWN_HOSTS
 
 
 def owner_examples(issuer_url: str) -> tuple[str, str]:
-    """Claims that name an owner at this issuer, and a glob that does, for a message."""
+    """Returns examples of claims and of a glob that identify an account at this issuer, for an
+    error message.
+    """
     if urlsplit(issuer_url).hostname == _BUILDKITE:
         return "organization_id, organization_slug", "organization:acme:*"
     return "repository_owner_id, project_id", "acme/*"

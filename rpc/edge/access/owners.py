@@ -53,12 +53,14 @@ class _Owner(NamedTuple):
 
 
 def owner_name(record: bytes) -> str:
-    """The user that a record names."""
+    """Returns the user that a record names."""
     return _Owner(*json.loads(record)).user
 
 
 def has_outlived_token(record: bytes, now_ms: int) -> bool:
-    """Returns whether a record's token has expired, so that its user's other credentials count."""
+    """Returns whether the token that set up a callback, webhook or mirror has expired, so that its
+    user's other credentials count.
+    """
     return 0 < _Owner(*json.loads(record)).expires_ms <= now_ms
 
 
@@ -75,7 +77,8 @@ class Owners:
         self._counted = "", 0  # the last scope of the running count, and its sum so far
 
     def record(self, identity: Identity, kind: Kind, resource: Resource) -> bytes:
-        """Returns the record that stores the caller, an admin of the resource, as an owner.
+        """Encodes the caller, an admin of the resource, as the owner of a callback, webhook or
+        mirror.
 
         Raises: PermissionDenied if it is no user with all rights, or a rule forbids that kind.
         """
@@ -126,7 +129,9 @@ class Owners:
         return identity
 
     def require_no_ban(self, identity: Identity, kind: Kind, resource: Resource) -> None:
-        """Raises PermissionDenied if a rule that this admin cannot change bans the kind there."""
+        """Raises PermissionDenied if a rule that this admin cannot change forbids this kind of
+        integration.
+        """
         for rule in bans_on(self._directory, resource, _BANS[kind]):
             if not may_change(self._directory, identity, rule):
                 raise PermissionDenied(

@@ -1,4 +1,6 @@
-"""The parts of a rule that limit a tenant: sizes, a quota and bans, and who may change them."""
+"""Reads the rules that limit a folder's sizes, quota and integrations, and decides who may change
+them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ Ban = Literal["no_callbacks", "no_webhooks", "no_mirrors", "close_past"]
 
 
 def listed_rule(path: str, pattern: str, record: bytes) -> Rule:
-    """A stored rule with its paths. A record has no repository's path, which a rename changes."""
+    """Decodes a stored rule, and fills in its paths for a listing.
+
+    A record has no repository's path, which a rename changes.
+    """
     rule = Rule(path=path, ref_pattern=pattern)
     rule.MergeFromString(record)
     if rule.owner and not rule.set_from:
@@ -32,12 +37,14 @@ def rule_at(resource: Resource, row: PolicyRow) -> Rule:
 
 
 def bans_on(directory: Directory, resource: Resource, ban: Ban) -> list[Rule]:
-    """The rules on and above a resource that have this ban."""
+    """Returns the rules on and above a resource that have this ban."""
     return directory.remembered(_with_ban, directory, resource, ban)
 
 
 def may_change(directory: Directory, identity: Identity, rule: Rule) -> bool:
-    """Whether the caller, an admin of a rule's path, also administers where it was set from."""
+    """Returns whether an admin of a rule's path may change the rule, which a higher admin may have
+    set.
+    """
     return not rule.set_from.endswith("/") or administers(
         directory, identity, Resource(rule.set_from)
     )

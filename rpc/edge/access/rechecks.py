@@ -1,4 +1,5 @@
-"""Tells which idle watchers and webhooks need another check of their rights.
+"""Finds the idle event streams and webhooks whose rights may have changed, so that only those are
+checked again.
 
 It only decides when an idle one is stopped. Every event is authorized again before it is sent.
 """
@@ -18,12 +19,14 @@ _GRANTS = ("grant", "revoke", "revoke below", "user add")
 
 
 def action_key(action: str, subject: str) -> str:
-    """Returns a scope for `hold` that makes an item due after this action, even an ignored one."""
+    """Returns the key under which `Rechecks.hold` watches one action of the access history on one
+    subject.
+    """
     return f"/{subject} {action}"
 
 
 class Rechecks[T]:
-    """Holds checked items until something changes that their rights depend on."""
+    """Tracks authorized items, and reports those whose rights may have changed since."""
 
     def __init__(self, directory: Directory, users_file: UsersFile, *ignored: str) -> None:
         """`ignored` has further actions of the access history that affect no item."""
@@ -36,7 +39,9 @@ class Rechecks[T]:
         self._local_facts: object = None
 
     def hold(self, item: T, subject: str, scopes: Iterable[str], expires_ms: int) -> None:
-        """Adds an item, with no `await` since its check. `subject` is a user or an issuer."""
+        """Tracks an item that was just authorized, with no `await` in between. `subject` is a user
+        or an issuer.
+        """
         if not self.held.keys_of:
             self._local_facts = self._users_file.users, self._directory.is_stale
         self.held.put(item, ("/", f"/{subject}", *scopes))

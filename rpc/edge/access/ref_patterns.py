@@ -19,14 +19,19 @@ _WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
 
 @functools.lru_cache(maxsize=4096)
 def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
-    """Matches the full names that any pattern names. `with_tags`: a short name means tags too."""
+    """Compiles ref patterns into one regex for full ref names. `with_tags`: a short name means tags
+    too.
+    """
     globs = [glob for pattern in patterns for glob in globs_of(pattern, with_tags)]
     either = "|".join(fnmatch.translate(glob.encode().decode("latin-1")) for glob in globs)
     return re.compile((either or "(?!)").encode("latin-1"))
 
 
 def checked_pattern(pattern: str) -> str:
-    """Returns the pattern unchanged. Raises InvalidArgument if no ref can match it."""
+    """Validates a ref pattern, and returns it unchanged.
+
+    Raises InvalidArgument if no ref can match it.
+    """
     if not _is_valid(pattern):
         raise InvalidArgument(
             f"{pattern[:80]!r} is not a valid ref pattern",
@@ -38,7 +43,10 @@ def checked_pattern(pattern: str) -> str:
 
 
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
-    """The patterns of one request, each once. Raises InvalidArgument."""
+    """Validates a request's ref patterns, and returns them without duplicates.
+
+    Raises InvalidArgument.
+    """
     if len(patterns) > _PATTERNS_MAX:
         raise InvalidArgument(f"{len(patterns)} ref patterns, at most {_PATTERNS_MAX} are allowed")
     for pattern in map(checked_pattern, patterns):
@@ -66,7 +74,7 @@ def meant_by(pattern: str) -> list[str]:
 
 
 def is_all_hidden(pattern: str, hidden: tuple[bytes, ...]) -> bool:
-    """Whether a token's pattern matches only refs of `git.hidden_refs`."""
+    """Returns whether a token's pattern matches only refs of `git.hidden_refs`."""
     start = starts_of(pattern, with_tags=False)[0]
     return is_hidden(start if is_literal(pattern) else start + b"*", hidden)
 
@@ -78,7 +86,7 @@ def advice_on(pattern: str) -> str:
 
 
 def is_literal(pattern: str) -> bool:
-    """Whether the pattern has no wildcard."""
+    """Returns whether the pattern has no wildcard."""
     return not _WILDCARD.search(pattern.encode())
 
 
@@ -93,7 +101,7 @@ def _is_valid(pattern: str) -> bool:
 
 
 def globs_of(pattern: str, with_tags: bool) -> list[str]:
-    """The pattern as globs of full names."""
+    """Expands a pattern into globs of full ref names."""
     if pattern in ("*", "**", "HEAD") or pattern.startswith("refs/"):
         return [pattern]
     if pattern.startswith(("heads/", "tags/")):

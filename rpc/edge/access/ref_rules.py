@@ -1,6 +1,6 @@
 """Collects the ref protections for one caller on one repository, from rules and from its token.
 
-Must not read refs or objects; `rpc/edge/writes/rule_checks.py` checks changes against these rules.
+`rpc/edge/writes/rule_checks.py` checks changes against these rules.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class RefRule:
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
 
     def satisfies(self, other: RefRule) -> bool:
-        """Whether history under this rule satisfies the signature rule `other`.
+        """Returns whether commits that this rule accepted also satisfy the signature rule `other`.
 
         It must be set from at least as high, and accept API commits of no further pushers.
         """
@@ -64,12 +64,12 @@ class RefRule:
         return self.require_signatures and is_as_high and self.pushers <= other.pushers
 
     def matches(self, ref: bytes) -> bool:
-        """Whether the rule holds for this full ref name."""
+        """Returns whether the rule holds for this full ref name."""
         return (self.refs.match(ref) is None) == self.is_inverted
 
     @property
     def protects(self) -> bool:
-        """Whether the rule limits more than sizes."""
+        """Whether the rule protects refs, and does not only limit sizes."""
         return self.has(Trait.PROTECTS) or not self.may_push
 
     @property
@@ -79,12 +79,12 @@ class RefRule:
         return protections == ["protected_files"]
 
     def has(self, traits: Trait) -> bool:
-        """Whether the rule has a restriction with any of these traits, which must be of refs."""
+        """Returns whether the rule sets a restriction of refs that has any of these traits."""
         return has_trait(self, traits)
 
     @property
     def cache_failures(self) -> list[str]:
-        """When the rule makes the jobs fail that read from this caller's cache."""
+        """The cases in which this rule would make fetches from a forge's cache fail."""
         is_exempt = {"pushers": self.may_push, "protected_files": self.may_edit}
         return [
             RESTRICTIONS[name].fails_cache
@@ -113,7 +113,7 @@ class RefRule:
 
 
 def signs_commits(directory: Directory, resource: Resource, ref: bytes) -> bool:
-    """Whether a rule requires the server to sign the commits that it makes for a ref."""
+    """Returns whether a rule requires the server to sign the commits that it makes for a ref."""
     return directory.is_in_use and any(
         refs.match(ref) for refs in directory.remembered(_signed_refs, directory, resource)
     )
@@ -139,7 +139,9 @@ def file_rules(directory: Directory, resource: Resource) -> list[FileRule]:
 
 
 def caller_name(identity: Identity) -> str:
-    """The caller as one word for a commit: a user, or SOURCE:SUB with both parts URL-quoted."""
+    """Returns the caller as one word for a commit: a user, or SOURCE:SUB with both parts
+    URL-quoted.
+    """
     maker = identity.minted_by or identity.user
     if identity.account or ":" not in maker:
         return quote(identity.account) or NOBODY
@@ -149,7 +151,9 @@ def caller_name(identity: Identity) -> str:
 
 
 def pusher_names(directory: Directory, caller: str) -> tuple[str, ...]:
-    """The entries of a rule's `pushers` that stand for a `caller_name`."""
+    """Returns the entries of a rule's `pushers` that would match a caller: its name, groups or
+    issuer.
+    """
     source, colon, _sub = caller.partition(":")
     if colon:
         return unquote(caller), f"{unquote(source)}:*"
@@ -192,7 +196,8 @@ def rules_for(
 
 
 def may_restore_copy(directory: Directory, identity: Identity, path: str) -> bool:
-    """Returns whether the caller may fill the unfinished copy at `path` despite its protection.
+    """Returns whether the caller may fill a restore's temporary repository at `path` despite the
+    rules.
 
     An admin of `/` could also lift the rules, but that would open all of the folder's repositories.
     """
@@ -211,7 +216,9 @@ def _is_delegated(identity: Identity) -> bool:
 
 
 def for_unreviewed(rule: RefRule) -> RefRule:
-    """Returns a rule as it applies to others' commits, for which its caller is no file editor."""
+    """Returns a rule without the caller's right to edit protected files, for commits that others
+    made.
+    """
     if rule.protected_files and rule.may_edit:
         return dataclasses.replace(rule, may_edit=False, needs_acceptance=True)
     return rule

@@ -1,8 +1,7 @@
 """Logs refused logins, with a rate limit for each client address.
 
-Owns how many lines an address gets in a while, and the count of those that were left out: any
-client can cause any number of refusals, and must not fill a disk that way. Must not know how a
-login works.
+It counts the lines that it leaves out. Any client can cause any number of refusals, and must not
+fill a disk that way.
 """
 
 from __future__ import annotations
@@ -30,7 +29,10 @@ _PATH_CHARACTERS_MAX: Final = 200
 
 
 class RefusedCredential(RefusedToken):
-    """Raised for a token or key that the audit can name. The client does not learn whose it is."""
+    """Raised when a token or key is refused whose user is known, so that the audit can name it.
+
+    The client does not learn whose it is.
+    """
 
     def __init__(self, message: str, *, user: str, token_id: str, next_step: str = "") -> None:
         super().__init__(message, next_step=next_step, actor=user)
@@ -113,7 +115,7 @@ class RefusedLogins:
 
 
 def network_of(client: str) -> str:
-    """The key that refusals are counted under: an address, or an IPv6 network."""
+    """Returns the key that refusals are counted under: an address, or an IPv6 network."""
     if ":" not in client:
         return client
     try:

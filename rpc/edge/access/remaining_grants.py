@@ -17,8 +17,11 @@ def reaching(
     resources: Sequence[Resource],
     roles: Sequence[str] = ROLES[1:],
 ) -> list[tuple[GrantRow, str]]:
-    """The grants that give a subject one of `roles` on or below these resources, with their paths.
-    The subject's own grants come first, and those of `@anyone` last."""
+    """Returns the grants that give a subject one of `roles` on or below these resources, with their
+    paths.
+
+    The subject's own grants come first, and those of `@anyone` last.
+    """
     names = (subject, *access.groups_of(connection, subject), ANYONE)
     found: dict[GrantRow, str] = {}
     for resource in resources:
@@ -49,7 +52,7 @@ def reaching_as_group(connection: Connection, user: str, group: str) -> list[tup
 def page_in_force(
     connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
 ) -> list[tuple[GrantRow, str]]:
-    """Returns a page of `access.grants_below`, without the creators' grants that do not count."""
+    """Returns a page of the grants below a path, without the suspended grants of creators."""
     page: list[tuple[GrantRow, str]] = []
     while len(page) < limit:
         rows = access.grants_below(connection, path, subject, after, limit)

@@ -1,7 +1,7 @@
-"""Keeps a repository's restrictions when its content is forked, moved, undeleted or pushed again.
+"""Keeps excluded users out when a repository is forked, moved, undeleted or pushed again.
 
 `cluster/state/role_changes.py` finds who would gain a role. This module decides for each operation
-which gains it refuses, prevents with a grant, or reports. Must not know the operations' steps.
+which gains it refuses, prevents with a grant, or reports.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _WRITTEN_AT_ONCE = 50
 
 @dataclasses.dataclass
 class Transfer:
-    """The effect on access of bringing the content of `source` to `target`."""
+    """The change of who has access when the content of `source` is copied or moved to `target`."""
 
     restrictions: Restrictions
     source: Resource
@@ -48,14 +48,20 @@ class Transfer:
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
-        """Writes the kept grants for the id that is about to get the path. Raises Unavailable."""
+        """Writes the grants that keep excluded users out, before the repository gets its path.
+
+        Raises Unavailable.
+        """
         if self.kept:
             await self.restrictions.write(self, repository_id, origin)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Restrictions:
-    """Plans, writes and reports the grants that follow content. Lives in the edge's event loop."""
+    """Finds who would gain access when content is copied or moved, and prevents or reports that.
+
+    Lives in the edge's event loop.
+    """
 
     access_changes: AccessChanges
     directory: Directory
@@ -63,7 +69,10 @@ class Restrictions:
     states: States
 
     def of_fork(self, identity: Identity, source: Resource, path: str) -> Transfer:
-        """Plans a fork. Raises PermissionDenied."""
+        """Works out who would gain access by a fork, and which exclusions to keep.
+
+        Raises PermissionDenied.
+        """
         transfer = self._compare(source, Resource(path))
         opened = [gain for gain in transfer.gains if gain.old == "none"]
         self._check_public(identity, opened, f"fork {source.path!r} to {path!r}")
@@ -72,7 +81,10 @@ class Restrictions:
         return transfer
 
     def of_move(self, identity: Identity, source: Resource, path: str) -> Transfer:
-        """Plans a rename, which the repository's own grants follow. Raises PermissionDenied."""
+        """Works out who would gain access by a rename, and which exclusions to keep.
+
+        Raises PermissionDenied.
+        """
         transfer = self._compare(source, source._replace(path=path))
         self._check_public(identity, transfer.gains, f"move {source.path!r} to {path!r}")
         if transfer.gains:
@@ -83,7 +95,10 @@ class Restrictions:
         return transfer
 
     async def of_undeletion(self, source: Resource, path: str) -> Transfer:
-        """Plans an undeletion. Call `check_undeletion` before carrying it out."""
+        """Works out who would gain access by an undeletion, and which exclusions to keep.
+
+        Call `check_undeletion` before carrying it out.
+        """
         key = source.repository_id
         own = await self._last_grants(key)
         transfer = self._compare(source, source._replace(path=path), own)
@@ -98,7 +113,8 @@ class Restrictions:
         self._check_public(identity, transfer.gains, what)
 
     async def of_push(self, identity: Identity, path: str) -> Transfer | None:
-        """Plans a push to a free path, which may bring back the history that was deleted there.
+        """Works out which exclusions to keep for a push to a free path, which may bring back
+        deleted history.
 
         Returns None if that repository is gone. Raises PermissionDenied, Unavailable.
         """
@@ -122,7 +138,7 @@ class Restrictions:
         return transfer
 
     async def write(self, transfer: Transfer, repository_id: str, origin: Origin) -> None:
-        """Implements `Transfer.restrict`."""
+        """Proposes the grants that keep a transfer's exclusions on the target repository."""
 
         async def grant(subject: str, role: str) -> int:
             entry = SetGrant(subject=subject, scope=repository_id, role=role)
@@ -152,7 +168,9 @@ class Restrictions:
             ) from error
 
     def warnings(self, identity: Identity, transfer: Transfer, repository_id: str) -> list[str]:
-        """Returns what a finished transfer kept and opened, as far as the caller may know."""
+        """Returns warnings on who stays excluded and who has gained access, as far as the caller
+        may know.
+        """
         others_gain = any(gain.subject != identity.account for gain in transfer.gains)
         if not (transfer.kept or others_gain or transfer.is_partial):
             return []
@@ -166,14 +184,19 @@ class Restrictions:
             return [f"could not check who has access to {target.path!r} ({error.message})"]
 
     def preview(self, identity: Identity, transfer: Transfer) -> list[str]:
-        """Returns what a move that has not happened would keep and open."""
+        """Returns warnings on who would stay excluded and who would gain access by a planned
+        move.
+        """
         kept = f"{transfer.target.path!r} keeps the restrictions of {_source(transfer)}"
         gained = self._gain_warnings(identity, transfer, transfer.target)
         return [kept, *gained] if transfer.kept else gained
 
     def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
-        """Returns what a repository without refs has kept. git-lfs creates it ahead of the push,
-        and shows no message. Raises Unavailable."""
+        """Returns warnings on the exclusions that a still empty repository has inherited. git-lfs
+        creates it ahead of the push, and shows no message.
+
+        Raises Unavailable.
+        """
         if not self.directory.rows(lookups.last_released, resource.path):
             return []
         rows = self.directory.rows(lookups.exclusions_on, resource.scopes[:1])

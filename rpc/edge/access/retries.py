@@ -1,7 +1,7 @@
 """Answers a retried API call whose earlier attempt was applied; see rpc/DESIGN.md, "Retries".
 
 Events and logs show request ids, so an id proves nothing: the stored result's actor decides who
-learns of it. Must not know any single call.
+learns of it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class Retries:
     async def serve[T](
         self, handler: Callable[[], Awaitable[T]], request: Any, ctx: RequestContext
     ) -> T:
-        """Runs the handler of a request with a client's id, and again if it refuses a retry.
+        """Runs an API call's handler, and runs it again if it refuses a retry whose first attempt
+        was applied.
 
         The earlier attempt may have been applied while the handler ran, so the second run can give
         the first answer. If that run refuses too, this raises AppliedBefore.
@@ -90,8 +91,11 @@ class Retries:
                     raise
 
     async def refuse_forgotten(self, identity: Identity, request_id: str | bytes) -> None:
-        """Raises RequestExpired if a jump of log time may have dropped the request's answer. The
-        handler would take the earlier attempt's effects for a reason to refuse."""
+        """Raises RequestExpired if the request's stored result may have been dropped by a jump of
+        log time.
+
+        The handler would take the earlier attempt's effects for a reason to refuse.
+        """
         states, is_earlier = self.reads.states, False
         # The handler reports these errors.
         with contextlib.suppress(InvalidArgument), skipped_if_unavailable():
@@ -221,7 +225,7 @@ class Retries:
         return found
 
     async def leave_receipt(self, origin: Origin, path: str) -> None:
-        """Stores a result for a finished request whose step ids a retry cannot derive."""
+        """Records in the Raft log that a request has finished, so that a retry can find out."""
         try:
             view = await self.reads.open(path, consistency="local")
             command = origin.at(Step.RECEIPT).command()

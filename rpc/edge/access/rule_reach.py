@@ -1,4 +1,4 @@
-"""Counts the present refs that a rule's pattern matches, for the answer to SetRule."""
+"""Counts the existing refs that a rule's pattern matches, for the response of SetRule."""
 
 from __future__ import annotations
 

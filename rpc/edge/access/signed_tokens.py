@@ -1,7 +1,7 @@
 """Signed tokens (JWT): their claims, signatures and keys. docs/forge.md describes the claims.
 
 An issuer signs with its private key. The cluster signs its own tokens with the directory's secret
-key, and names their maker in them. Must not know the time, or whether anything was revoked.
+key, and names their maker in them. It checks neither expiry nor revocation.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ def cached_by_token[Function: Callable[..., Any]](count: int) -> Callable[[Funct
 
 @cached_by_token(_VERIFIED_MAX)
 def issuer_of(token: bytes) -> str:
-    """The claim `iss`, not yet verified. Raises Unauthenticated."""
+    """Returns a token's claim `iss`, without verifying its signature. Raises Unauthenticated."""
     try:
         name = jwt.decode(token, options={"verify_signature": False}).get("iss")
     except jwt.DecodeError, RecursionError:
@@ -218,7 +218,8 @@ def issuer_of(token: bytes) -> str:
 
 @cached_by_token(_VERIFIED_MAX)
 def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
-    """The claims of a token that the issuer of this record signed, and the key that verified it.
+    """Verifies a token against an issuer's stored keys; returns its claims and the key that
+    matched.
 
     The token has passed `issuer_of`. Raises Unauthenticated.
     """
@@ -244,7 +245,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)
 def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
-    """The claims of a token that this cluster signed. Raises Unauthenticated."""
+    """Verifies a token that this cluster signed, and returns its claims. Raises Unauthenticated."""
     for key in (*keys, *(derived_key(key, _WITH_REFS) for key in keys)):
         if (claims := _verified(token, _own_key(key), Minted)) is not None:
             # A stolen key must not make an admin's token, or match a maker by an empty id.
@@ -264,7 +265,7 @@ def _own_key(secret: bytes) -> jwt.Key:
 
 
 def derived_key(secret: bytes, purpose: bytes) -> bytes:
-    """A key for one purpose, from the cluster's key."""
+    """Derives a key for one purpose from the cluster's key."""
     return hmac.digest(secret, b"quorepo " + purpose, "sha256")
 
 
@@ -276,7 +277,10 @@ def cipher(secret: bytes, purpose: bytes) -> Fernet:
 
 @functools.lru_cache(maxsize=1000)
 def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
-    """An issuer's key and the names of its algorithm. Raises InvalidArgument."""
+    """Parses an issuer's public key, and returns it with the names of its JWT algorithm.
+
+    Raises InvalidArgument.
+    """
     next_step = "give the output of: openssl pkey -in PRIVATE_KEY -pubout"
     if "PRIVATE KEY" in pem:
         raise InvalidArgument("this is a private key", next_step=next_step)

@@ -1,7 +1,6 @@
 """TLS for client listeners: which certificate they present, and when it is replaced.
 
-Owns reading, checking and issuing a listener's certificate, and noticing that files changed. An
-unusable change is logged, and the previous certificate stays. Must not know what is served.
+An unusable change is logged, and the previous certificate stays.
 
 New connections get a new certificate; open connections keep the old certificate.
 """
@@ -450,7 +449,7 @@ def _host(location: str) -> str:
 
 
 def trusted_by(tls: ListenerTls, cluster: TlsSection) -> bytes | None:
-    """Returns the CAs that verify the same listener on another node, and never a peer port.
+    """Returns the CAs with which to verify the same client listener on another node.
 
     None leaves the choice to the library. Raises ConfigError.
     """

@@ -1,7 +1,4 @@
-"""The TLS context of an HTTP server, whose certificate and client CAs change while it runs.
-
-Must not know where they come from.
-"""
+"""The TLS context of an HTTP server, whose certificate and client CAs change while it runs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The file of users (`auth.tokens_file`): who has which token or SSH keys, and which role.
 
-Owns its format. Must not know how a credential is presented. Errors never repeat the file's
-content.
+Errors never repeat the file's content.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class TokenDigest:
 
     @classmethod
     def of(cls, token: str, role: Role = "admin") -> TokenDigest:
-        """The digest of a token."""
+        """Returns the digest of a token."""
         return cls(token_digest(token), role)
 
 
@@ -80,7 +79,7 @@ class FileUsers:
         return self._identities.get(proof)
 
     def with_token(self, user: str, digest_start: bytes) -> Identity | None:
-        """The user, if the digest of the user's token still has this prefix."""
+        """Returns the user if the digest of its token still has this prefix."""
         digest = self._digests.get(user, b"")
         return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
 
@@ -160,7 +159,7 @@ def ignored_users(path: Path) -> list[str]:
 
 
 def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
-    """User name to token, or to a token's digest and role; users without a token are left out.
+    """Returns each user's token, or its digest and role; users without a token are left out.
 
     Raises:
         ConfigError: missing, readable by others, not TOML, a name, a token or a key that is not
@@ -182,7 +181,7 @@ def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
 
 
 def load_ssh_keys(path: Path) -> Mapping[bytes, Identity]:
-    """Public keys, as SSH sends them, and whose they are.
+    """Returns the owner of each public key, by the bytes that SSH sends.
 
     Raises:
         ConfigError: as `load_tokens`, or two users have the same key.
@@ -245,7 +244,7 @@ def _ssh_keys(user: str, keys: list[object]) -> Iterator[bytes]:
 
 
 def ssh_key(content: object, what: str) -> bytes:
-    """The key of a `.pub` file, in the bytes that SSH sends. Raises ValueError about `what`."""
+    """Parses a `.pub` file's key into the bytes that SSH sends. Raises ValueError about `what`."""
     try:
         line = openssh_line(str(content))
     except ValueError as error:

@@ -1,9 +1,8 @@
 """Hides the refs of `git.hidden_refs` from API callers who are not admins.
 
-Owns what a view without them is, and the refusal to change them. Must not know any service. A
-hidden ref is not there for others: not by its name, not in a list, not in a count and not as HEAD.
-The API shows what only such a ref reaches by its id, to callers who may read the past. git clients
-do not get it (`storage/git/builder/reachability.py`).
+A hidden ref is not there for others: not by its name, not in a list, not in a count and not as
+HEAD. The API shows what only such a ref reaches by its id, to callers who may read the past. git
+clients do not get it (`storage/git/builder/reachability.py`).
 """
 
 from __future__ import annotations
@@ -36,12 +35,14 @@ class VisibleRefs:
         return () if not hidden or self._guard.may(identity, "admin") else hidden
 
     def shown_to(self, identity: Identity, view: RepositoryView) -> RepositoryView:
-        """The same view as this caller may see it. Reads nothing."""
+        """Returns the view without the refs that are hidden from this caller. Reads nothing."""
         hidden = self.hidden_from(identity)
         return _Visible(view, hidden) if hidden else view
 
     def read_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
-        """Returns the view as an API caller may see it, who can name unreachable objects by id."""
+        """Returns the view without the refs and the unreachable objects that are hidden from an API
+        caller.
+        """
         hidden, since_ms = self.hidden_from(identity), self._guard.readable_since_ms(identity, view)
         return _Visible(view, hidden, since_ms) if hidden or since_ms else view
 

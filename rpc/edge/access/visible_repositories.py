@@ -40,14 +40,16 @@ class VisibleRepositories:
         self._reads = reads
 
     def may_read(self, identity: Identity, repository_id: str) -> bool:
-        """Whether the caller may read the repository at the path that it has now."""
+        """Returns whether the caller may read the repository at the path that it has now."""
         return identity.reads_all or any(
             self._guard.may(identity, "read", Resource(path, repository_id))
             for path in self._directory.rows(access.paths_of, repository_id)
         )
 
     def may_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
-        """Whether the caller may restore a deleted repository, by its rights at the last path."""
+        """Returns whether the caller may restore a deleted repository, by its rights at the last
+        path.
+        """
         resource = deleted_at(row)
         # An interrupted undeletion may have left a grant that lowers the caller's own role.
         return identity.is_within_limits("read", resource) and any(
@@ -56,7 +58,9 @@ class VisibleRepositories:
         )
 
     def could_read(self, identity: Identity, row: RepositoryRow) -> bool:
-        """Whether the caller could read a deleted repository, had its grants not ended with it."""
+        """Returns whether the caller could read a deleted repository, had its grants not ended with
+        it.
+        """
         if is_sealed(self._directory, deleted_at(row)):
             return self._guard.may(identity, "read", deleted_at(row))
         if not identity.is_within_limits("read", deleted_at(row)):
@@ -95,8 +99,11 @@ class VisibleRepositories:
     async def readable_paths(
         self, identity: Identity, after: str, prefix: str, containing: str = ""
     ) -> AsyncIterator[tuple[list[PathRow], str]]:
-        """Yields batches of readable paths in order, each with a readable path to continue after,
-        if it has one. A path may be only reserved, or its repository deleted."""
+        """Yields the paths that the caller may read in sorted batches, each with a cursor if it has
+        one.
+
+        A path may be only reserved, or its repository deleted.
+        """
         selection = await self._within_reach(identity, "read", [starting_with(prefix)])
         lookup = partial(listings.selected_paths, selection=selection, containing=containing)
         read, may = self._reads.states.in_group, partial(self._guard.may, identity, "read")
@@ -148,5 +155,5 @@ class VisibleRepositories:
 
 
 def deleted_at(row: RepositoryRow) -> Resource:
-    """The resource whose grants count for a deleted repository."""
+    """Returns the resource whose grants apply to a deleted repository."""
     return Resource(row.deleted_path or "/", row.repository_id)

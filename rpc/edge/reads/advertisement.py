@@ -1,7 +1,4 @@
-"""The first answer to a git client: the refs of a repository, and the capabilities of this server.
-
-Owns the parts of the advertisement that fetches and pushes share. Must not know HTTP or gRPC.
-"""
+"""Encodes git's ref advertisement: a repository's refs and this server's capabilities."""
 
 from __future__ import annotations
 
@@ -33,8 +30,10 @@ class Advertisement(NamedTuple):
 async def encoded_refs(
     states: States, view: RepositoryView, key: str, encode: Callable[[RefsView], bytes]
 ) -> bytes:
-    """Encodes the refs, in a thread unless their table is there and only its lines are joined. The
-    view remembers the result under `key`."""
+    """Encodes a repository's refs for git, in a thread unless that is cheap.
+
+    The view remembers the result under `key`.
+    """
     if view.has_encoded(key) or (view.stored is not None and len(view.refs) <= _JOINED_AT_ONCE_MAX):
         return view.encoded(key, encode)
     with Phase("refs"):
@@ -42,7 +41,7 @@ async def encoded_refs(
 
 
 def is_blank_sha1(view: RepositoryView) -> bool:
-    """Whether a repository has the default object format, and neither objects nor refs."""
+    """Returns whether a repository has the default object format, and neither objects nor refs."""
     return view.object_format is ObjectFormat.SHA1 and not view.pack_rows and not view.refs
 
 
@@ -56,7 +55,7 @@ def push_client(user_agent: str) -> PushClient:
 
 
 def protocol_version(git_protocol: str) -> int:
-    """The highest protocol version that a client asks for and this server has: 0, 1 or 2.
+    """Returns the highest protocol version that a client asks for and this server has: 0, 1 or 2.
 
     `git_protocol` is the header Git-Protocol or the variable GIT_PROTOCOL. Source: git's
     protocol.c, determine_protocol_version_server().

@@ -1,7 +1,4 @@
-"""Selects the content of a tar or zip archive, for the API and for `git archive --remote`.
-
-Must not know who asks, nor how the bytes travel.
-"""
+"""Selects the content of a tar or zip archive, for the API and for `git archive --remote`."""
 
 from __future__ import annotations
 
@@ -71,8 +68,11 @@ class Archive:
 async def lfs_contents(
     history: HistoryReads, reads: Reads, view: RepositoryView, tree: bytes, timeout_s: float
 ) -> LfsContents:
-    """The repository's LFS files that a tree points to, loaded for the running task. Raises as
-    `HistoryReads.ask`."""
+    """Finds the stored LFS files that a tree points to, and keeps them on disk for the running
+    task.
+
+    Raises as `HistoryReads.ask`.
+    """
     query = queries.LfsFilesOfTree(tree)
     oids = await history.ask(view, type(query), lambda _: query, lambda _, it: dict(it), timeout_s)
     await bring_lfs_files(reads, view, oids)

@@ -44,12 +44,15 @@ class BlobChunks:
                 yield chunk
 
     def slot(self, size: int) -> contextlib.AbstractAsyncContextManager[None]:
-        """Holds the slot that reading an object of `size` bytes needs. Raises Unavailable."""
+        """Holds one of the limited slots for large files, if an object of `size` bytes needs one.
+
+        Raises Unavailable.
+        """
         is_small = size <= read_budget.OBJECT_BYTES_MAX
         return contextlib.nullcontext() if is_small else self._slots.take("large files")
 
     async def read(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes]:
-        """Like `of`, for a caller that holds the `slot`."""
+        """Yields an object in chunks, for a caller that already holds its `slot`."""
         if size <= read_budget.OBJECT_BYTES_MAX:
             content = await self._states.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):

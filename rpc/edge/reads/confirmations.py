@@ -1,6 +1,6 @@
 """Gets the read index for the edge's requests, and waits while this node catches up.
 
-Must not know what is read. `rpc/edge/reads/DESIGN.md` says which requests need a confirmation.
+`rpc/edge/reads/DESIGN.md` says which requests need a confirmation.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
 
 
 def lacks(position: Position, repository_id: str | None) -> bool:
-    """Whether this node lacks a change of a repository; with None, any entry."""
+    """Returns whether this node has yet to apply a committed change of a repository; with None, of
+    any.
+    """
     if position.lag is None:
         return False
     behind = position.lag.repository_ids
@@ -69,11 +71,11 @@ class Confirmations:
 
     @property
     def is_behind(self) -> bool:
-        """Whether this node lacked entries at the last confirmation."""
+        """Whether this node still lacked entries at its last read index."""
         return self._applied_index < self._read_index
 
     async def ask(self, timeout_s: float) -> Position:
-        """Waits until this node has every acknowledged write, except what the result `lacks`.
+        """Gets a read index, and returns it with the repositories in which this node still lags.
 
         Raises:
             Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
@@ -95,7 +97,8 @@ class Confirmations:
             ) from error
 
     async def catch_up(self, first: Position, repository_id: str | None, timeout_s: float) -> None:
-        """Waits until this node has what `first` lacks of a repository; with None, of all.
+        """Waits until this node has applied a repository's changes up to the read index `first`;
+        with None, all changes.
 
         With the usual `timeout_s`, a client's time restarts while packs or entries arrive.
         Raises Unavailable.
@@ -125,7 +128,9 @@ class Confirmations:
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
     def ask_ahead(self) -> None:
-        """Starts a confirmation if the majority is far, so that requests find a fresh one."""
+        """Requests a read index in advance if the other nodes are far away, so that requests find a
+        fresh one.
+        """
         if time.monotonic() >= self._near_until and _FAR_S < min(self._took_s) < FRESH_S:
             task = asyncio.create_task(self._ask_ahead(), name="confirm ahead")
             self._ahead.add(task)
@@ -136,7 +141,7 @@ class Confirmations:
             await self.ask(FRESH_S)
 
     def close(self) -> None:
-        """Ends the confirmations that no request waits for."""
+        """Cancels the read index requests that were started in advance."""
         for task in self._ahead:
             task.cancel()
 

@@ -1,7 +1,6 @@
 """Reads users and permissions from this node's directory, and tracks how fresh they are.
 
-Lookups run on the event loop and are remembered until the directory changes. Must not know what a
-row allows.
+Lookups run on the event loop and are remembered until the directory changes.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class Directory:
     def remembered[*Arguments, T](
         self, function: Callable[[*Arguments], T], *arguments: *Arguments
     ) -> T:
-        """The result of a function that depends only on its arguments and the directory."""
+        """Calls a function, and caches its result until the directory changes."""
         if self._changes is None or self._changes.number != self._number:
             self._check_for_changes()
         remembered, key = self._remembered, (function, arguments)
@@ -118,13 +117,13 @@ class Directory:
     def rows[*Arguments, T](
         self, lookup: Callable[[Connection, *Arguments], list[T]], *arguments: *Arguments
     ) -> list[T]:
-        """A few rows by their keys, from a function of `state/machine/lookups/access.py`."""
+        """Runs a lookup of a few rows by key, and caches the result until the directory changes."""
         return self.remembered(self._rows, lookup, arguments)
 
     async def many_rows[*Arguments, T](
         self, lookup: Callable[[Connection, *Arguments], list[T]], *arguments: *Arguments
     ) -> list[T]:
-        """Returns the rows of a listing, which is read in a thread and not remembered."""
+        """Runs a lookup of many rows in a thread, without caching them."""
 
         def read(connection: Connection) -> list[T]:
             return lookup(connection, *arguments) if uses_access(connection) else []
@@ -132,24 +131,35 @@ class Directory:
         return await self._states.in_thread(lambda: self._reader.read(read))
 
     def changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
-        """Returns what `access_changes.changes_after` does. Later lookups see those changes."""
+        """Returns the changes of users and permissions after a log index, as
+        `access_changes.changes_after`.
+
+        Later lookups see those changes.
+        """
         return self.remembered(self._changes_after, index)
 
     def resource(self, path: str) -> Resource:
-        """What a normalized path names now."""
+        """Returns the resource at a normalized path, with its repository's id if it has one."""
         return self.remembered(self._resource, path)
 
     def paths_of(self, repository_id: str) -> list[str]:
-        """The paths that name a repository now, even in a cluster without access settings."""
+        """Returns the paths that name a repository now, even in a cluster without access
+        settings.
+        """
         return self.remembered(self._paths_of, repository_id)
 
     def renamed_from(self, path: str) -> Resource | None:
-        """Where the repository is now that a rename took from a normalized path."""
+        """Returns the present location of the repository that was renamed from a normalized
+        path.
+        """
         return self.remembered(self._renamed_from, path)
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the directory has anything on access. False also if this node never had state."""
+        """Whether the cluster has stored any access settings.
+
+        False also if this node never had state.
+        """
         try:
             self._was_in_use = self.remembered(self._uses_access)
         except DamagedState:
@@ -160,7 +170,7 @@ class Directory:
 
     @property
     def level(self) -> int:
-        """The level that the cluster has reached."""
+        """The cluster's feature level, which all members' releases understand."""
         return self.remembered(self._level)
 
     async def require_level(self, level: int, refusal: str) -> None:
@@ -202,12 +212,16 @@ class Directory:
 
     @property
     def is_stale(self) -> bool:
-        """Whether too much may have been revoked since this node last heard a majority."""
+        """Whether this node has had no majority for over `auth.stale_max_s`, so it may miss
+        revocations.
+        """
         return self.is_cut_off and self.age_ms > self._auth.stale_max_s * 1000
 
     @property
     def is_due(self) -> bool:
-        """Whether a request must wait for `confirm` before it relies on the directory."""
+        """Whether the last read index is too old, so that `confirm` must precede a check of
+        rights.
+        """
         return time.monotonic() > max(self._fresh_until, self._states.confirmations.fresh_until)
 
     async def confirm(self) -> None:

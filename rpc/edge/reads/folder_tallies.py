@@ -2,7 +2,7 @@
 
 A folder is read once, in pages. From then on only the repositories that changed are read: each file
 has a reference count, so a deletion never searches for its other holders. The counts are not
-replicated, because paths and files lie in different groups. Must not know quotas.
+replicated, because paths and files lie in different groups.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Tally:
     is_complete: bool = False
 
     def add(self, sizes: Mapping[bytes, int]) -> None:
-        """Adds a reference to each file."""
+        """Counts one more holder of each pack or LFS file; a file's size counts only once."""
         for digest, size in sizes.items():
             if digest in self.sizes:
                 self.more_holders[digest] = self.more_holders.get(digest, 0) + 1
@@ -55,7 +55,7 @@ class Tally:
                 self.total_bytes += size
 
     def remove(self, digests: Iterable[bytes]) -> None:
-        """Removes a reference from each file."""
+        """Counts one holder less for each pack or LFS file."""
         for digest in digests:
             if not (more := self.more_holders.pop(digest, 0)):
                 self.total_bytes -= self.sizes.pop(digest, 0)
@@ -83,7 +83,9 @@ _NO_FILES = _Files()
 
 
 class Totals(msgspec.Struct, frozen=True):
-    """The usage of some folders at one position of each group, without their files."""
+    """A snapshot of some folders' repository counts and bytes, with the log positions that it
+    reflects.
+    """
 
     by_folder: dict[str, tuple[int, int]]  # repositories and bytes
     unplaced: set[str]
@@ -112,7 +114,7 @@ class FolderTallies:
         self._seen: tuple[int, Position] | None = None  # of the directory and the storage group
 
     def has(self, folder: str, repository_id: str) -> bool:
-        """Whether the repository is counted in the folder."""
+        """Returns whether the repository is counted in the folder."""
         return self.by_folder[folder] in self._packs.get(repository_id, _NO_FILES).tallies
 
     def incomplete(self, folders: Iterable[str]) -> list[str]:
@@ -124,7 +126,9 @@ class FolderTallies:
         self.by_folder = {f: self.by_folder.get(f) or Tally(f) for f in folders}
 
     def totals(self, directory: Connection, storage: Connection) -> Totals | None:
-        """Returns the up-to-date totals; None if no folder takes more than a page to count."""
+        """Returns a snapshot of the totals to save; None if all folders are quick to count
+        again.
+        """
         self.update(directory, storage, ())
         tallies = [tally for tally in self.by_folder.values() if tally.is_complete]
         if self._seen is None or all(tally.repositories < _PAGE for tally in tallies):
@@ -133,7 +137,9 @@ class FolderTallies:
         return Totals(by_folder, set(self._unplaced), *self._seen, _timelines(directory, storage))
 
     def update(self, directory: Connection, storage: Connection, folders: Collection[str]) -> None:
-        """Brings all tallies up to these states, and counts one page of each incomplete folder."""
+        """Applies new changes to all tallies, and counts the next batch of each incomplete
+        folder.
+        """
         seen, self._seen = self._seen, None  # after an error, everything is counted again
         index, now = load_position(directory).applied_index, load_position(storage)
         earlier, self._earlier = self._earlier, None

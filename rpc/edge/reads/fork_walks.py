@@ -42,8 +42,9 @@ class ForkWalks:
         self._limits = limits
 
     async def with_long_walks[T](self, view: RepositoryView, read: Callable[[], T]) -> T:
-        """Runs `read` in a reader thread. If it needs a long walk to tell what a fork reaches, a
-        worker does that walk and `read` runs again.
+        """Runs `read` in a reader thread, and leaves its long reachability walks to a worker. If it
+        needs a long walk to tell what a fork reaches, a worker does that walk and `read` runs
+        again.
 
         Raises:
             LimitExceeded: a walk took longer than limits.worker_timeout_s.
@@ -59,8 +60,8 @@ class ForkWalks:
     async def with_ref_values[T](
         self, view: RepositoryView, run: Callable[[RefValues], Awaitable[T]]
     ) -> T:
-        """Awaits `run`, whose job checks objects against a fork's ref values with `Reached`. If
-        the job gives up a long walk, short jobs do that walk and `run` is called again.
+        """Runs a worker's job that checks whether a fork's present or past refs reach some objects.
+        If the job gives up a long walk, short jobs do that walk and `run` is called again.
 
         Raises what `with_long_walks` and `run` raise.
         """
@@ -110,7 +111,7 @@ class ForkWalks:
     async def withheld_files(
         self, view: RepositoryView, files: Mapping[bytes, LfsRow]
     ) -> set[bytes]:
-        """Returns the LFS files that stored pointers name, but none that the view's refs reached.
+        """Returns the LFS files to hide, because only unreachable objects point to them.
 
         A file without a pointer is not withheld, because its commits may live elsewhere. Nor is a
         file that was uploaded to a fork, from those who may read the fork's past.
@@ -165,8 +166,9 @@ class ForkWalks:
     async def unreached(
         self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
     ) -> set[bytes]:
-        """The commits and tags among `oids` that a fork stores and its refs never reached; with
-        `with_contents` also the trees and files."""
+        """Returns the commits and tags among `oids` that a fork stores and its refs never reached;
+        with `with_contents` also the trees and files.
+        """
         if not view.row.forked_from or not oids:
             return set()
 
@@ -183,7 +185,8 @@ class ForkWalks:
         return await self.with_long_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """Returns the `oids` that a fork's refs must not point to: unreached, and not pushed to it.
+        """Returns the `oids` that a fork only inherited and never reached, so no ref may point to
+        them.
 
         Pushed objects are allowed because a restore and a push in parts send their objects first
         and set refs later.

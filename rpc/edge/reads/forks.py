@@ -2,8 +2,8 @@
 
 A view with `since_ms` counts as a fork that was made at that time.
 
-Owns this process's short walks, and the answers of workers to queries that needed a long walk.
-`storage/git/tables/fork_reach.py` has the walk. Must not know gRPC.
+This process does the short walks, and caches the results of the long ones that workers do.
+`storage/git/tables/fork_reach.py` has the walk.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Forks:
         return {oid for oid, verdict in verdicts.items() if verdict}
 
     def remember(self, view: RepositoryView, verdicts: Mapping[bytes, bool]) -> None:
-        """Keeps a worker's answer."""
+        """Caches a worker's results on which objects the fork's refs reached."""
         with self._current(view) as fork:
             if len(fork.answers) > _ANSWERS_MAX:
                 fork.answers.clear()
@@ -112,7 +112,7 @@ class Forks:
                 fork.answers[oid] = None if is_known else max(known or 0, view.row.counter)
 
     def note_reached(self, view: RepositoryView, oid: bytes) -> None:
-        """Keeps an object that a caller has found by its path, so that reading it needs no walk."""
+        """Caches an object as reachable, because a caller has found it by its path."""
         answers = self._fork(view).answers
         if len(answers) > _ANSWERS_MAX:
             answers.clear()

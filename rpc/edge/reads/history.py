@@ -1,7 +1,6 @@
 """Runs queries about history: small queries in this process, the others in a worker.
 
-Owns that choice, the files through which large answers come from a worker, and what a revision of
-a request names. Must not know gRPC. What a query means is `quorepo.storage.history`'s matter.
+`quorepo.storage.history` implements the queries.
 
 A query begins in a reader thread with a budget; most end there, in about a millisecond. One that
 needs more is asked again in a worker process, so nothing holds up this process. A large answer is
@@ -62,7 +61,7 @@ _CACHED_MAX = 30_000  # commits, and pairs of tree entries, of one repository: a
 
 
 def head_of(view: RepositoryView) -> bytes | None:
-    """The object that HEAD leads to; None when its branch does not exist yet."""
+    """Returns the object that HEAD resolves to; None if its branch does not exist yet."""
     return view.row.detached_head or view.refs.get(view.head)
 
 
@@ -89,12 +88,12 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
 
 
 def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
-    """The commit that a revision names, tags followed. Raises NotFound, InvalidArgument."""
+    """Resolves a revision to a commit, peeling tags. Raises NotFound, InvalidArgument."""
     return revisions.peel(history, resolve(history, view, revision), COMMIT)[0]
 
 
 def peeled(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, int]:
-    """Returns the id and the type of what a revision names for a read, tags followed.
+    """Resolves a revision to an object's id and type, peeling tags.
 
     As in git, every repository has the empty tree. No pack need hold it, so a write must not name
     an object through this function. Raises NotFound, InvalidArgument.
@@ -186,7 +185,9 @@ class HistoryReads:
         return checked | (self._reads.forks.reached(own, stored) if own.hides_unreached else stored)
 
     def note_reached(self, view: RepositoryView, oid: bytes) -> None:
-        """Notes an object below a revision of the view, which its caller may name next."""
+        """Caches an object in a visible commit's tree as reachable, so that reading it needs no
+        walk.
+        """
         if view.hides_unreached and not view.foreign:
             self._reads.forks.note_reached(view, oid)
 
@@ -198,9 +199,12 @@ class HistoryReads:
         small: bool = False,
         budget: int | None = None,
     ) -> T:
-        """Runs a read that needs no worker. With `small` it is tried on the event loop first, and
-        moves to a reader thread if it is too large; part of `function` then runs twice. Raises
-        ReadTooLarge when it looks at more than `budget` commits and trees there."""
+        """Runs a small read of objects in this process.
+
+        With `small` it is tried on the event loop first, and moves to a reader thread if it is too
+        large; part of `function` then runs twice. Raises ReadTooLarge when it looks at more than
+        `budget` commits and trees there.
+        """
         if small:
             with contextlib.suppress(TooMuchWork):
                 return self._at_once(view, function)
@@ -224,7 +228,7 @@ class HistoryReads:
         *,
         is_short: bool = False,
     ) -> T:
-        """The answer to a query of `storage/history/queries.py`.
+        """Runs a query of `storage/history/queries.py`, here if it is small, and else in a worker.
 
         `prepare` makes the query, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then

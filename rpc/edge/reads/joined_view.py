@@ -1,7 +1,7 @@
 """A view of one repository that can also read one revision of another repository, the source.
 
-The refs are the target's. The empty revision names the source's revision (`reads/history.py`).
-Must not know who may read the source.
+The refs are the target's. The empty revision names the source's revision (`reads/history.py`). It
+does not check who may read the source.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Has the core load evicted packs and LFS files before they are read, and keeps their leases.
+"""Loads evicted packs and LFS files from cold storage before a read, and keeps them from eviction
+meanwhile.
 
 Two places ask for packs, so their callers need not: `RepositoryView.packs` raises `NeedsLoad`,
 which `States.in_thread` answers, and the workers' pool runs each job within `held`. Only a request
-that opens packs thus loads or leases them. Must not know any protocol, nor where packs come from.
+that opens packs thus loads or leases them.
 """
 
 from __future__ import annotations
@@ -98,7 +99,10 @@ class Loads:
         self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
     def is_leased(self, repository: PackSetDescription) -> bool:
-        """Whether these packs may be opened now. Counts as a use of their lease."""
+        """Returns whether a lease keeps these packs on this disk, so that they may be opened.
+
+        Counts as a use of their lease.
+        """
         if not (self.is_on and repository.packs and repository.data_dir == self._data_dir):
             return True  # a preview has links of its own
         lease = self._leases.get((repository.group, repository.repository_id))
@@ -121,8 +125,11 @@ class Loads:
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
     async def need(self, repository: PackSetDescription, notify: Notify = _ignore_progress) -> None:
-        """Returns when the packs are here and leased; call it only after authorization. `notify`
-        gets lines of progress for git. Raises Unavailable."""
+        """Loads a repository's packs from cold storage if needed, and leases them.
+
+        Call it only after authorization. `notify` gets lines of progress for git. Raises
+        Unavailable.
+        """
         if repository.source is not None:
             await self.need(repository.source, notify)
         if self.is_leased(repository):
@@ -174,8 +181,10 @@ class Loads:
     async def need_lfs(
         self, layout: GroupLayout, repository_id: str, oids: Collection[bytes]
     ) -> None:
-        """Loads LFS files that the repository has, and no pack. Open them at once, or call
-        `hold_lfs`. Raises Unavailable."""
+        """Loads some of a repository's LFS files from cold storage, without its packs.
+
+        Open them at once, or call `hold_lfs`. Raises Unavailable.
+        """
         if not (self.is_on and oids):
             return
         request = core_pb2.LoadRequest(
@@ -191,7 +200,10 @@ class Loads:
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Returns once that many bytes fit, or the core gives up. Raises Unavailable."""
+        """Has the core evict files until `size_bytes` are free on disk, or it gives up.
+
+        Raises Unavailable.
+        """
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:
@@ -200,7 +212,10 @@ class Loads:
             lease.until = 0.0
 
     def release(self, group: int, repository_id: str) -> bool:
-        """Gives up a lease before an eviction. Returns False, and keeps it, if it is in use."""
+        """Drops a repository's lease, so that it can be evicted.
+
+        Returns False, and keeps it, if it is in use.
+        """
         self.is_on = True
         lease = self._leases.get(key := (group, repository_id))
         if (lease and lease.jobs) or any(held == key for held, _ in self._lfs_readers.values()):
@@ -211,7 +226,10 @@ class Loads:
     async def evict(
         self, group: int, repository_id: str, timeout_s: float
     ) -> core_pb2.CoreEvictResponse:
-        """Gives up an idle lease, and has the core evict. Raises Unavailable."""
+        """Asks the core to evict a repository's files from this disk, unless they are in use.
+
+        Raises Unavailable.
+        """
         if not self.release(group, repository_id):
             return core_pb2.CoreEvictResponse(why_kept=IN_USE)
         request = core_pb2.CoreEvictRequest(group=group, repository_id=repository_id)
@@ -221,7 +239,9 @@ class Loads:
             self.give_up(group, repository_id)
 
     def evicted(self, error: AbsentPack) -> EvictedPack:
-        """Gives up the leases that promised this pack, and returns the error for the client."""
+        """Drops the leases on a pack that was evicted during a read, and returns the client's
+        error.
+        """
         digest = bytes.fromhex(error.metadata["pack"])
         for lease in self._leases.values():
             if digest in lease.here:

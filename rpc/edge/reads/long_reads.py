@@ -1,4 +1,4 @@
-"""Runs the reads that exceed the short budget, in two threads that users and repositories share.
+"""Runs expensive reads in two separate threads, which users and repositories share fairly.
 
 A long read may hold all refs of a repository, so the number of threads bounds the memory. A user's
 reads of one repository take turns. Its read of another repository may use the second thread, but

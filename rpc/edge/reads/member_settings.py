@@ -1,4 +1,5 @@
-"""Makes this process hide and keep whatever any member does; see cluster/members/safeguards.py.
+"""Applies the strictest settings of all members for hidden refs and retention
+(cluster/members/safeguards.py).
 
 It changes the process's own copy of `[git]` and `[storage]` in place. So a part must read those
 keys when it uses them, and not when it is built.
@@ -25,7 +26,10 @@ _WAIT_S_MAX, _POLL_S = 5.0, 0.05
 
 
 class MemberSettings:
-    """Keeps `config` at the strictest safeguards of all members. Lives in the event loop."""
+    """Keeps this process's `config` at the strictest hidden refs and retention of all members.
+
+    Lives in the event loop.
+    """
 
     def __init__(self, own: NodeConfig) -> None:
         """`own` stays as it is."""
@@ -41,7 +45,7 @@ class MemberSettings:
         return BackgroundJob("members' settings", self.refresh, _INTERVAL_S)
 
     async def refresh(self) -> None:
-        """Applies what the core has learnt."""
+        """Reloads the members' settings from the file that the core writes, and applies them."""
         data_dir = self.config.node.data_dir
         saved = await asyncio.to_thread(read_safeguards, data_dir)
         if saved is not None and not saved.incomplete:

@@ -1,7 +1,6 @@
 """Works out a repository's refs at a moment from today's refs and the changes since.
 
-Owns which moments can be told completely, and the words of the refusals. Blocks. Must not know
-callers or caches (`past.py`).
+It refuses a moment whose history is incomplete. Its calls block.
 """
 
 from __future__ import annotations

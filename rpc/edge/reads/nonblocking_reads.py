@@ -3,7 +3,7 @@
 Most reads ask for a repository that did not change since the last one. Whether that is so is a
 matter of microseconds (`cluster/state/changes.py`, and where something did change
 `cluster/state/nonblocking_reader.py`), where a transaction in a thread costs a fifth of a whole
-call. Must not know what is read of a repository.
+call.
 """
 
 from __future__ import annotations
@@ -150,7 +150,9 @@ class NonblockingReads:
         return now, Found(row, repository)
 
     def renamed_at(self, path: str, repository_id: str) -> int | None:
-        """Returns `counter_at_rename` for what `lookup` has just found; None if it is unknown."""
+        """Returns the revision counter at which a cached repository was last renamed; None if
+        unknown.
+        """
         known = self._remembered.get(path)
         if known is None or known.found.path.repository_id != repository_id:
             return None

@@ -1,7 +1,7 @@
 """Looks up the commits, trees and blobs of one repository at one revision.
 
-Owns how a path leads to a tree entry. Must not know gRPC. Everything here reads packs and blocks:
-call it off the event loop. How a commit is named is storage/history/revisions.py's matter.
+Everything here reads packs and blocks: call it off the event loop. storage/history/revisions.py
+resolves the names of commits.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Entry:
 
 
 def parse_oid(view: RepositoryView, text: str, what: str = "object id") -> bytes:
-    """A full hex object id of the repository's object format as raw bytes.
+    """Parses a full hex object id of the repository's object format.
 
     Raises:
         InvalidArgument: wrong length or not hex.
@@ -65,7 +65,7 @@ def parse_oid(view: RepositoryView, text: str, what: str = "object id") -> bytes
 
 
 def normal_path(path: bytes) -> bytes:
-    """A path below the root without a slash at its end; empty for the root.
+    """Normalizes a path within a tree: no trailing slash, and empty for the root.
 
     Raises:
         InvalidArgument: absolute, too long, or with an empty, `.` or `..` component.
@@ -74,7 +74,7 @@ def normal_path(path: bytes) -> bytes:
 
 
 def entry_at(history: History, root: bytes, path: bytes) -> Entry:
-    """What lies at `path` below the tree `root`; the root itself for an empty path.
+    """Returns the entry at `path` below the tree `root`; the root itself for an empty path.
 
     Raises:
         InvalidArgument: absolute, too long, or with an empty, `.` or `..` component.
@@ -99,7 +99,7 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
 
 
 def blob_size(history: History, view: RepositoryView, oid: bytes) -> int:
-    """Bytes of a blob.
+    """Returns a blob's size in bytes.
 
     Raises:
         NotFound: no such object, or the caller may not read it by its id.
@@ -146,7 +146,7 @@ def _require_commit(oid: bytes, kind: int) -> None:
 
 
 def read_blob(view: RepositoryView, oid: bytes) -> bytes:
-    """The content of a blob; check `blob_size` first."""
+    """Returns the content of a blob; check `blob_size` first."""
     return whole(view.packs, oid)[1]
 
 

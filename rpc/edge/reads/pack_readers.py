@@ -1,5 +1,8 @@
-"""Tells the core which revisions the running requests read, so that a short disk frees no merged
-pack under them (cluster/packs/merged_packs.py). With a tier, the leases of loads.py do that."""
+"""Reports to the core which revisions are being read, so that it does not delete their replaced
+packs when disk space is low (cluster/packs/merged_packs.py).
+
+With a tier, the leases of loads.py do that.
+"""
 
 from __future__ import annotations
 

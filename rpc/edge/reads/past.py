@@ -1,7 +1,6 @@
-"""Views of a repository as of a moment. `Reads` asks here for every address that has a moment.
+"""Builds views of a repository as of a past time or revision, for `PATH.git/at/MOMENT`.
 
-Owns the wait until a moment is final, and the cache of past refs. A view of the past has the refs
-of then and the packs of today. Must not know HTTP, gRPC, or who may read the past.
+A view of the past has the refs of then and the packs of today.
 """
 
 from __future__ import annotations
@@ -62,7 +61,8 @@ class Past:
         self._next_stamp_s = 0.0
 
     async def view(self, present: RepositoryView, moment: Moment) -> RepositoryView:
-        """The repository of `present` at a moment, the same on every node and for ever.
+        """Returns a repository as of a past time or revision; every node always gives the same
+        answer.
 
         Raises: MomentNotKept, InvalidArgument for the future, Unavailable, and as `authorize`.
         """

@@ -18,7 +18,8 @@ BEFORE = b"@{before}"  # among the exclusions: all refs as they are
 def preview_ends(
     history: History, view: RepositoryView, revisions: Sequence[bytes], exclusions: Sequence[bytes]
 ) -> tuple[list[bytes], list[bytes]]:
-    """The tips and the exclusions that the two names add to a log. Hidden refs do not count.
+    """Expands `@{after}` to the tips that a pending push adds, and `@{before}` to the tips before
+    it. Hidden refs do not count.
 
     Raises:
         InvalidArgument: the view is no preview.

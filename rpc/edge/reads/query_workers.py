@@ -1,10 +1,10 @@
 """Shares workers among clients' queries, so that a slow query never blocks all others.
 
-Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
-fetches. A query that has waited a second for the other workers gets its own process, unless its
-caller already has such a process; a query about another repository may get a second. So one
-user's slow queries, such as regular expressions, cannot take all capacity. Callers without a
-credential get a small share of the workers. Must not know what is asked.
+One worker of the node, if there are several, is left to pushes and fetches. A query that has waited
+a second for the other workers gets its own process, unless its caller already has such a process; a
+query about another repository may get a second. So one user's slow queries, such as regular
+expressions, cannot take all capacity. Callers without a credential get a small share of the
+workers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PATIENCE_S: Final = 1.0
 
 
 class Queries(Protocol):
-    """The part of `QueryWorkers` that a front can call."""
+    """The interface that runs read queries in workers, from the edge or from a front."""
 
     async def run[T](
         self,
@@ -99,7 +99,7 @@ class QueryWorkers:
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> T:
-        """See `Queries`."""
+        """Runs a job in a worker, as a query about the repository at a path."""
         if timeout_s is None:
             timeout_s = self._limits.worker_timeout_s
         async with self.one(query_on) as workers:
@@ -112,7 +112,7 @@ class QueryWorkers:
 
 
 def took_too_long(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:
-    """Returns the error for a timeout: DeadlineExceeded or LimitExceeded, whichever set it.
+    """Returns the error for a query that exceeded the caller's deadline or the server's time limit.
 
     `limit` is the name of a key of `[api]`, and `timeout_s` what the caller's deadline left of it.
     """

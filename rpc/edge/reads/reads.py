@@ -3,8 +3,6 @@
 By default a view has every write that was acknowledged before the read began, because the node
 first waits for a read index (cluster/raft/read_index.py). A view belongs to one revision and never
 changes, so requests share views through a cache, which also has the peeled values of tags.
-
-Must not know HTTP, gRPC or how a view is sent to a client.
 """
 
 from __future__ import annotations
@@ -130,7 +128,7 @@ class Reads:
             yield
 
     def are_open(self, view: RepositoryView, *, with_graph: bool) -> bool:
-        """Whether the packs of a view, and the graph of its commits, can be read without
+        """Returns whether the packs of a view, and the graph of its commits, can be read without
         waiting. If not, a thread opens them for the next request.
 
         Raises DamagedPack.
@@ -162,8 +160,10 @@ class Reads:
             await self.states.in_thread(lambda: open_graph(view.packs))
 
     def stored_here(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
-        """The objects among `oids` that the view has, without a load or a lease; none if its packs
-        are evicted. Blocks."""
+        """Returns those `oids` that the repository has on this disk; none if its packs are evicted.
+
+        Blocks.
+        """
         repository = view.describe()
         if not self.loads.is_here(repository):
             return []
@@ -197,13 +197,16 @@ class Reads:
         )
 
     def snapshot(self, group: int, repository_id: str) -> RepositorySnapshot:
-        """A repository as this node has it now. Blocks. Raises NotFound."""
+        """Reads a repository's row, refs and packs from this node's state.
+
+        Blocks. Raises NotFound.
+        """
         return self._readers[group].snapshot(repository_id)
 
     def apart(
         self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
     ) -> RepositoryView:
-        """A view of files outside the store, which shares no cache with other views."""
+        """Returns a view of packs that are not stored in a repository, with caches of its own."""
         packs = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX, needs_budget=True)
         peeled = PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
@@ -275,15 +278,17 @@ class Reads:
         return view
 
     async def find_decided(self, path: str) -> RepositoryView | None:
-        """A local `find` for a caller that relies on the object format. Returns None for an
-        undecided repository, because this node may lag behind its first push."""
+        """Finds a repository in this node's state, but only if its object format is decided.
+
+        Returns None for an undecided repository, because this node may lag behind its first push.
+        """
         view = await self.find(path, consistency="local")
         return None if view is None or view.row.is_undecided else view
 
     async def find_alone(
         self, path: str, timeout_s: float = READ_INDEX_TIMEOUT_S
     ) -> RepositoryView | None:
-        """A linearizable `find` that does not wait for the changes of other repositories.
+        """Finds a repository linearizably, without waiting for the changes of other repositories.
 
         So the caller may rely only on this view and on the directory.
         """
@@ -358,8 +363,12 @@ class Reads:
         return self._nonblocking.changed(group, repository_id, counter, request_id, limit)
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
-        """The ids of requests, through any node, that lost the race for a ref. Looks at the
-        repository's last `limit` requests within `age_ms`. Empty if that needs waiting."""
+        """Returns the ids of recent requests, through any node, whose update of a ref had a stale
+        old value.
+
+        Looks at the repository's last `limit` requests within `age_ms`. Empty if that needs
+        waiting.
+        """
         return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
     async def named_before(
@@ -377,14 +386,14 @@ class Reads:
         return sorted({oid for name, oid in found if view.resolve(name) is not None})
 
     async def path_row(self, path: str) -> PathRow | None:
-        """The reservation of a path on this node, whether or not its repository exists."""
+        """Returns the directory's row for a path, whether or not its repository exists yet."""
         row = await self.states.in_thread(lambda: self._directory.path(path))
         if row is not None:
             authorize_repository(path, row.repository_id)
         return row
 
     async def creator(self, repository_id: str) -> str:
-        """The actor that created a repository; empty if this node does not know it."""
+        """Returns the actor that created a repository; empty if this node does not know it."""
 
         def read() -> str:
             for row in self._directory.paths_of(repository_id):
@@ -410,8 +419,9 @@ class Reads:
                 )
 
     async def named_alike(self, path: str) -> list[str]:
-        """The paths of other repositories that differ from this one in case alone, as far as this
-        node knows."""
+        """Returns the paths of other repositories that differ from this one in case alone, as far
+        as this node knows.
+        """
 
         def read() -> list[str]:
             return [other for other in self._directory.paths_alike(path) if self.lookup(other)]

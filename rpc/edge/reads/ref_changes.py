@@ -1,4 +1,4 @@
-"""The ref log of a repository, the newest change first, and which changes were forced."""
+"""Lists a repository's reflog, newest first, and finds the updates that were forced."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class LoggedChange(NamedTuple):
 
     @property
     def start(self) -> Start:
-        """The start of the page that begins with this change."""
+        """The cursor of the page that begins with this change."""
         return self.counter, self.position + 1
 
 
@@ -47,8 +47,10 @@ def logged_changes(
     names: Collection[bytes],
     hidden: tuple[bytes, ...],
 ) -> tuple[list[LoggedChange], Start | None]:
-    """A page, and the start of the next page. No `names` means all refs. A page can be short
-    or empty although another page follows."""
+    """Returns one page of the reflog, and the cursor of the next page.
+
+    No `names` means all refs. A page can be short or empty although another page follows.
+    """
     found: list[LoggedChange] = []
     with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
         for scanned, row in enumerate(LoggedChange(*values) for values in rows):

@@ -1,8 +1,7 @@
 """Builds a repository's ref table from the previous table, from a file, or from rows.
 
-Owns that choice, the files of tables and the peeled values of tags. Building a table reads every
-ref once; after that each revision costs what it changed, on a node that has just started too.
-Must not know who reads it or what they may see.
+Building a table reads every ref once; after that each revision costs what it changed, on a node
+that has just started too.
 """
 
 from __future__ import annotations
@@ -52,7 +51,9 @@ class StoredTable:
     def patched(
         self, found: RepositoryChanges, peeled: Mapping[bytes, bytes | None]
     ) -> StoredTable:
-        """The table after the changes. `peeled` has a value for each id of `to_peel`."""
+        """Returns the table with the ref changes applied. `peeled` has a value for each id of
+        `to_peel`.
+        """
         values = {
             name: None if oid is None else (oid, peeled.get(oid))
             for name, oid in found.refs.items()
@@ -66,12 +67,15 @@ class StoredTable:
 
 
 def to_peel(found: RepositoryChanges) -> set[bytes]:
-    """The new values that may be tags. Verification lets a branch point only to a commit."""
+    """Returns the new values of changed refs that may be annotated tags.
+
+    Verification lets a branch point only to a commit.
+    """
     return {oid for name, oid in found.refs.items() if oid and not name.startswith(BRANCHES)}
 
 
 def may_be_tags(refs: Collection[tuple[bytes, bytes | None]]) -> set[bytes]:
-    """Returns the values of these refs (name, id) that no branch has."""
+    """Returns the object ids of these refs (name, id) that may be annotated tags."""
     oids = {oid for name, oid in refs if oid and not name.startswith(BRANCHES)}
     if oids:
         oids -= {oid for name, oid in refs if name.startswith(BRANCHES)}
@@ -114,7 +118,10 @@ class RefTables:
     def built(
         self, snapshot: RepositorySnapshot
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
-        """Like `brought_up_to_date`, from all refs. None if a tag cannot be peeled yet."""
+        """Builds the ref table from a full snapshot, and returns it with the row and the packs.
+
+        None if a tag cannot be peeled yet.
+        """
         peeled = self._peel_all(snapshot, may_be_tags(snapshot.refs))
         if peeled is None:
             return None
@@ -147,7 +154,7 @@ class RefTables:
     def peel_without_load(
         self, repository: PackSetDescription, oids: set[bytes], source_id: str | None
     ) -> Peeled:
-        """Peels the ids that this node can peel without a load or a lease; leaves out the rest."""
+        """Peels the tags that need no load from cold storage, and leaves out the rest."""
         found = self._peeled.known(oids)
         if left := oids - found.keys():
             more = peel_without_load(repository, left, self._pack_cache, source_id or "")
@@ -156,7 +163,7 @@ class RefTables:
         return found
 
     def saved(self, stored: StoredTable) -> StoredTable:
-        """Writes the table to its file when that is worth it."""
+        """Writes the table to its file if enough refs have changed, and returns it."""
         if not stored.is_due:
             return stored
         write_ref_table(self._path(stored.origin.repository_id), stored.origin, stored.table)

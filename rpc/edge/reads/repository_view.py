@@ -1,7 +1,6 @@
-"""A repository at one revision, as reads see it.
+"""An immutable view of a repository's refs and packs at one revision.
 
-Owns what is read of it at most once: its packs, its refs and their encodings. Must not know HTTP,
-gRPC, nor when a newer one takes its place (`reads.py`).
+A view opens its packs, and reads and encodes its refs, at most once.
 
 A view is read in one SQLite transaction that is closed before anything is streamed; it names
 the packs that exist at its revision, so what lies in a folder decides nothing.
@@ -133,7 +132,9 @@ class RepositoryView:
 
     @property
     def hides_unreached(self) -> bool:
-        """Whether objects that no ref reached are hidden: in a fork, and from a reader."""
+        """Whether unreachable objects are hidden, as in a fork, or from a reader who may not see
+        the past.
+        """
         return bool(self.row.forked_from or self.since_ms)
 
     @property
@@ -152,11 +153,13 @@ class RepositoryView:
         return self.row.object_format
 
     def is_current(self, path: str, row: RepositoryRow, hidden_prefixes: tuple[bytes, ...]) -> bool:
-        """Whether a new view with these would be the same."""
+        """Returns whether this view still matches the repository's path, row and hidden refs."""
         return self.path == path and self.row == row and self._hidden == hidden_prefixes
 
     def in_format(self, object_format: ObjectFormat) -> RepositoryView:
-        """Returns an undecided repository as empty in `object_format`, and any other unchanged."""
+        """Returns the view in `object_format` if the repository's format is not decided yet; else
+        unchanged.
+        """
         if self.row.is_undecided and object_format is not self.object_format:
             return _EmptyView(self, object_format)
         return self
@@ -173,7 +176,7 @@ class RepositoryView:
 
     @property
     def known_packs(self) -> KnownPacks:
-        """The packs of this revision, from which a later revision's are read."""
+        """This revision's list of packs, so that a later revision need only read the difference."""
         return KnownPacks(self.row, self._generation, self.pack_rows)
 
     @property
@@ -209,12 +212,12 @@ class RepositoryView:
         return 0 if held is None else len(held.packs)
 
     def holds_any(self, packs: Set[PackFile]) -> bool:
-        """Whether this view holds any of these packs open."""
+        """Returns whether this view holds any of these packs open."""
         held = self._packs or self._packs_before
         return held is not None and held.holds_any(packs)
 
     def counted_parts(self) -> list[Counted]:
-        """Returns everything whose memory this view's open packs keep."""
+        """Returns the parts of the open packs that count against the memory limit."""
         held = self._packs or self._packs_before
         return [] if held is None else held.counted_parts()
 
@@ -230,12 +233,12 @@ class RepositoryView:
             self.let_packs_close()
 
     def describe(self) -> PackSetDescription:
-        """How this view is named to a worker process."""
+        """Returns the description with which a worker process opens this view's packs."""
         source = self.foreign.source.describe() if self.foreign else None
         return describe(self.layout, self.repository_id, self._digests, self.object_format, source)
 
     def refs_view(self) -> RefsView:
-        """All refs, tags peeled. May read packs: call it off the event loop."""
+        """Returns all refs, with tags peeled. May read packs: call it off the event loop."""
         if self._refs_view is None:
             table = self._table()
             self._refs_view = RefsView(
@@ -247,7 +250,7 @@ class RepositoryView:
         return self._refs_view
 
     def charge_all_refs(self) -> None:
-        """Counts a copy of all refs as work, so that many make a long read. Raises TooMuchWork."""
+        """Charges the read budget for copying all refs. Raises TooMuchWork."""
         spend(len(self.refs) / _REFS_PER_STEP)
 
     @property
@@ -261,8 +264,9 @@ class RepositoryView:
         return self._git_view is not None
 
     def git_view(self) -> RefsView:
-        """The refs that git clients may see; fetches are answered from nothing else. Reads packs:
-        call it off the event loop.
+        """Returns the refs that git clients may see, which are all that a fetch may use.
+
+        Reads packs: call it off the event loop.
         """
         if self._git_view is None:
             view = self.refs_view()
@@ -298,11 +302,11 @@ class RepositoryView:
         return self._encoded[key]
 
     def has_encoded(self, key: str) -> bool:
-        """Whether `encoded` has cached this key, so that a call returns at once."""
+        """Returns whether `encoded` has cached this key, so that a call returns at once."""
         return key in self._encoded
 
     def resolve(self, name: bytes) -> bytes | None:
-        """The object id of a ref by its full name, or of HEAD; None where a git client sees
+        """Returns the object id of a ref by its full name, or of HEAD; None where a git client sees
         none.
         """
         if name == b"HEAD" and self.row.detached_head is not None:
@@ -313,7 +317,10 @@ class RepositoryView:
     def then(
         self, incarnation: int, counter: int, head: bytes, former: Mapping[bytes, bytes | None]
     ) -> Then:
-        """Builds an earlier revision from the refs that had other values then. Reads packs."""
+        """Builds the repository's state at an earlier revision, from the former values of its refs.
+
+        Reads packs.
+        """
         values = dict(former)
         row = dataclasses.replace(
             self.row,

@@ -23,7 +23,7 @@ class NoSpace(Rejected):
 
 
 class Cache(Protocol):
-    """The interface of one request to a folder that asks its forge on demand.
+    """The interface through which one request reads from a cache in front of a forge.
 
     Its methods raise the forge's refusals, Unavailable, and Rejected for what a check refuses.
     """
@@ -32,19 +32,29 @@ class Cache(Protocol):
     stand_in: RepositoryView | None  # an empty view, if there is no space for the repository
 
     async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
-        """Returns an undecided repository in the forge's object format, and any other unchanged."""
+        """Returns the view in the forge's object format if its own is not decided yet; else
+        unchanged.
+        """
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
         """Returns at least the forge's refs with these prefixes; without any, all."""
 
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
-        """Stores what a fetch needs. Returns the only view and request to answer it from."""
+        """Downloads from the forge the objects that a fetch needs and the cache lacks.
+
+        Returns the only view and request to answer it from.
+        """
 
     def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
-        """Yields the forge's negotiation and then its pack's frames, after NoSpace."""
+        """Proxies a fetch to the forge when the cache is full: yields the negotiation, then the
+        pack's frames.
+        """
 
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
-        """Stores LFS files, by id and size. Returns the errors of those not to be served."""
+        """Downloads LFS files from the forge into the cache, by id and size.
+
+        Returns the errors of those not to be served.
+        """
 
 
 class Sources(Protocol):
@@ -58,7 +68,7 @@ class Sources(Protocol):
         """Returns the cache at a path, if it is one, and creates its repository."""
 
     def is_partial(self, path: str) -> bool:
-        """Whether a repository holds only what the readers of a cache have asked for."""
+        """Returns whether a repository holds only what the readers of a cache have asked for."""
 
     async def refresh(
         self,
@@ -79,8 +89,11 @@ class Sources(Protocol):
         name of a ref or with a full object id."""
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """The pieces of an answer to `ls-refs`, without the old values that the folder must not
-        serve."""
+        """Returns an `ls-refs` response without the outdated values that the mirrored folder must
+        not serve.
+        """
 
     def warning(self, path: str) -> str:
-        """A line to show if the last check of the source failed or none will come; else empty."""
+        """Returns a warning for the client if the mirror's last check of its source failed, or none
+        will come; else empty.
+        """

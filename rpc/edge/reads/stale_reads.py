@@ -1,7 +1,6 @@
-"""Clones and fetches without a majority, where `git.serve_without_majority` allows them.
+"""Serves clones and fetches without a majority, if `git.serve_without_majority` allows it.
 
-Owns when a git client is given what this node has, and what it is told of its age. The core decides
-whether this replica is fit for that. Must not know how anything is sent to a client.
+The client is told how old the data may be. The core decides whether this replica may serve it.
 
 A superseded cluster serves nothing: it will never learn of the new cluster's pushes or revocations.
 
@@ -117,7 +116,9 @@ class StaleReads:
         )
 
     def warning(self) -> str:
-        """The warning for a client that is served now; empty if it gets the latest writes."""
+        """Returns the warning for a client that is served now; empty if it gets the latest
+        writes.
+        """
         age_ms = self.age_ms
         if age_ms is None:
             return ""
@@ -128,7 +129,9 @@ class StaleReads:
 
     @property
     def is_copying(self) -> bool:
-        """Whether arriving packs make this node's state old, and not a lost majority."""
+        """Whether this node lags because it is still receiving packs, and not for lack of a
+        majority.
+        """
         return self._reads.states.confirmations.is_copying
 
     @property
@@ -147,8 +150,10 @@ class StaleReads:
         return abs(self._clock.now_ms() - self._seen_ms) if self.learner_fresh_ms else None
 
     def job(self) -> BackgroundJob:
-        """Returns the job that notes when a majority was last there. That time has to be known
-        once the majority is lost, also to the next process."""
+        """Returns the job that records when a majority last answered.
+
+        That time has to be known once the majority is lost, also to the next process.
+        """
 
         def interval_s() -> float:
             return _LEARNER_INTERVAL_S if self.is_learner else _INTERVAL_S

@@ -1,7 +1,4 @@
-"""Reads this node's SQLite states in threads, and waits for the read index before a read.
-
-Must not know what a repository or a view is.
-"""
+"""Reads this node's SQLite states in threads, and waits for the read index before a read."""
 
 from __future__ import annotations
 
@@ -34,7 +31,7 @@ _LOADS_MAX = 5  # for one read, which may open two repositories
 
 
 class ReadTooLarge(LimitExceeded):
-    """Raised when a read needs more than the edge may spend, and no worker can take it over."""
+    """Raised when a read exceeds the edge's work budget, and cannot be moved to a worker."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -88,11 +85,11 @@ class States:
         return None if self.changes is None else self.changes.number
 
     def layout(self, group: int) -> GroupLayout:
-        """Where a group's files lie on this node."""
+        """Returns the paths of a Raft group's files on this node."""
         return self._layouts[group]
 
     def reader(self, group: int) -> StateReader:
-        """The reader of a group's state. Its calls block."""
+        """Returns the reader of a group's state. Its calls block."""
         return self.readers[group]
 
     async def confirm(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
@@ -167,7 +164,7 @@ class States:
         raise Unavailable("the packs were evicted after each load", next_step="try again")
 
     async def in_group[T](self, group: int, function: Callable[[Connection], T]) -> T:
-        """What `function` reads from one group's state, in a reader thread."""
+        """Calls `function` with one Raft group's SQLite connection, in a reader thread."""
         return await self.in_thread(lambda: self.readers[group].read(function))
 
     async def quickly[T](self, group: int, query: Callable[[Connection], T]) -> T:
@@ -180,7 +177,7 @@ class States:
         return self.nonblocking.ask(group, query)
 
     async def in_every_group[T](self, lookup: Callable[[Connection], list[T]]) -> list[T]:
-        """The rows that a lookup finds in the states of all groups."""
+        """Returns the rows that a lookup finds in the states of all groups."""
         readers = self.readers.values()
         return await self.in_thread(lambda: [row for each in readers for row in each.read(lookup)])
 
@@ -196,7 +193,10 @@ class States:
         return all(applied.get(group, -1) >= index for group, index in wanted.items())
 
     async def has_tier(self) -> bool:
-        """Whether this node's state has a tier. Raises Unavailable if there is no state yet."""
+        """Returns whether the cluster has cold storage, by this node's state.
+
+        Raises Unavailable if there is no state yet.
+        """
         seen = self.change_number
         if seen is not None and seen == self._without_tier_at:
             return False
@@ -206,9 +206,9 @@ class States:
         return False
 
     def log_time_ms(self) -> int:
-        """A time (Unix ms) before which this node has all acknowledged writes. Blocks."""
+        """Returns a time (Unix ms) before which this node has all acknowledged writes. Blocks."""
         return min(reader.log_time_ms() for reader in self.readers.values())
 
     def newest_log_time_ms(self) -> int:
-        """The latest time that a majority's clocks are known to have reached. Blocks."""
+        """Returns the latest time that a majority's clocks are known to have reached. Blocks."""
         return max(reader.log_time_ms() for reader in self.readers.values())

@@ -1,6 +1,6 @@
 """Looks up the results that apply has stored for earlier attempts of a request.
 
-This is the edge's only reader of them. It must not know any API call.
+This is the edge's only reader of them.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ class StoredResults:
         return await self._effective(read, groups)
 
     async def first_applied(self, origin: Origin) -> list[StoredResult]:
-        """Returns the part of `applied` that has the request's own id, or its first creation's."""
+        """Returns only the successful results under the request's own id, or that of its first
+        creation.
+        """
         ids = origin.request_id, origin.id_at(Step.CREATE, 0)
         return await self._effective(lambda connection: stored_results(connection, ids))
 
@@ -81,7 +83,9 @@ class StoredResults:
         return await self._states.in_thread(read_all)
 
     async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
-        """Returns those results of `applied` that belong to the origin's actor and request."""
+        """Returns the results of a request's successful steps, if they have its actor and
+        content.
+        """
         return [
             one
             for one in await self.applied(origin, *steps)

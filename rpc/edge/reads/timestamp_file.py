@@ -1,4 +1,6 @@
-"""Stores a timestamp, so that the next edge knows when this node last heard a majority."""
+"""Stores when this node last heard from a majority, so that the time survives a restart of the
+edge.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,10 @@ class TimestampFile:
         self._file = file
 
     def read(self) -> int:
-        """Unix ms; 0 if nothing was noted, or the file is damaged. Blocks."""
+        """Returns the stored Unix time in ms; 0 if there is none, or the file is damaged.
+
+        Blocks.
+        """
         try:
             text = self._file.read_bytes()
             time_ms = int(text)

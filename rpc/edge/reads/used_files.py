@@ -1,4 +1,4 @@
-"""Checks the files that requests have used, in the background and within fixed budgets.
+"""Verifies the checksums of files that requests have used, in the background and at a limited rate.
 
 Packs and LFS files are sent without being read here, so only the client would see their damage.
 Indexes and derived files can go bad while they are mapped. A request only notes what it used; no
@@ -60,7 +60,10 @@ class _Waiting:
 
 
 class CheckQueue:
-    """Files that share one budget. Small and much used ones go first. Lives in the event loop."""
+    """A queue of files whose checksums are verified at a limited rate.
+
+    Small and much used ones go first. Lives in the event loop.
+    """
 
     def __init__(
         self, bytes_per_s: int, again_s_per_mib: float, clock: Callable[[], float] = time.monotonic
@@ -74,7 +77,7 @@ class CheckQueue:
         self._not_before_s: LRUCache[Hashable, float] = LRUCache(_REMEMBERED_MAX)
 
     def note(self, key: Hashable, layout: GroupLayout, size: int, files: ListFiles) -> None:
-        """Notes a use of the files that `key` stands for, which have about `size` bytes."""
+        """Queues the files under `key` for verification; they have about `size` bytes."""
         waiting = self._waiting.get(key)
         if waiting is None:
             waiting = _Waiting(layout, size, files, self._not_before_s.get(key, 0.0))
@@ -82,7 +85,7 @@ class CheckQueue:
         waiting.uses += 1
 
     def note_packs(self, view: RepositoryView, packs: Iterable[tuple[bytes, int]]) -> None:
-        """Notes a use of a repository's packs, each with its digest and size."""
+        """Queues a repository's packs for verification, each with its digest and size."""
         for digest, size in packs:
             files = functools.partial(_pack, view.layout, view.repository_id, digest, size)
             self.note((view.repository_id, digest), view.layout, size, files)
@@ -107,7 +110,10 @@ class CheckQueue:
 
 
 class UsedFiles:
-    """The queues of one process. Each has its own budget, so that none can starve another."""
+    """The verification queues of one process: sent files, failed transfers and indexes.
+
+    Each has its own budget, so that none can starve another.
+    """
 
     def __init__(self, take_views: Callable[[], Iterable[RepositoryView]]) -> None:
         """`take_views` returns the repositories that were used since its last call."""
@@ -118,10 +124,13 @@ class UsedFiles:
         self._tables = CheckQueue(_MIB // 2, again_s_per_mib=16)
 
     def job(self) -> BackgroundJob:
+        """Returns the job that verifies the queued files."""
         return BackgroundJob("used files", self.step, _STEP_INTERVAL_S)
 
     async def step(self) -> None:
-        """Notes the tables of the repositories in use, and runs the checks that are due."""
+        """Queues the indexes and derived files of the repositories in use, and verifies the files
+        that are due.
+        """
         for view in self._take_views():
             for row in view.pack_rows:
                 if row.index_bytes >= MAPPED_BYTES_MIN:
@@ -134,7 +143,7 @@ class UsedFiles:
 
     @contextlib.contextmanager
     def sending(self, note: Callable[[CheckQueue], None]) -> Iterator[None]:
-        """Calls `note` after a transfer, with the queue for its outcome."""
+        """Wraps a transfer, and then calls `note` with the queue for sent or for failed files."""
         try:
             yield
         except BaseException:

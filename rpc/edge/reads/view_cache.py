@@ -1,7 +1,4 @@
-"""Caches the newest view of each recently read repository, and tracks their open packs.
-
-Owns how many are kept, and which packs stay open for them.
-"""
+"""Caches the newest view of each recently read repository, and tracks their open packs."""
 
 from __future__ import annotations
 
@@ -43,7 +40,7 @@ class ViewCache:
         self._lock = threading.Lock()
 
     def get(self, repository_id: str) -> RepositoryView | None:
-        """The repository's latest view, if it is still cached."""
+        """Returns the repository's latest view, if it is still cached."""
         with self._lock:
             view = self._views.get(repository_id)
             if view is not None:
@@ -55,7 +52,9 @@ class ViewCache:
             return view
 
     def put(self, view: RepositoryView) -> None:
-        """Keeps a view in place of the one before, and drops old ones to make room."""
+        """Caches a view in place of its repository's previous one, and evicts old views if
+        needed.
+        """
         with self._lock:
             self._drop(view.repository_id)
             self._views[view.repository_id] = view
@@ -80,7 +79,7 @@ class ViewCache:
                 self._hold(view)
 
     def let_go(self, packs: Set[PackFile]) -> None:
-        """Makes every view release these packs."""
+        """Makes every cached view close these packs."""
         with self._lock:
             for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:
                 self._close(repository_id)

@@ -3,7 +3,7 @@
 A visitor who may not write sees only the commits that a fetch would give. A writer can also name by
 its whole id any commit that the API shows, such as an old value in the ref log. Only commits come
 out: trees and files are found by their paths, so they need no check of their own. A refusal does
-not tell whether an object exists. Must not know HTTP.
+not tell whether an object exists.
 
 REV is a whole id, `HEAD`, a ref or the first digits of an id, in this order; `~N` and `^N` may
 follow. Of a tag and a branch with the same name it is the tag, as in git. A text that two refs
@@ -42,18 +42,18 @@ class Located:
 
 
 def default_name(view: RepositoryView) -> bytes:
-    """How a link names the default branch."""
+    """Returns the name of the default branch for use in a URL."""
     return spelling(view, view.head) if view.head in view.refs else b"HEAD"
 
 
 def spelling(view: RepositoryView, ref: bytes) -> bytes:
-    """How a link names a ref: by its short name, unless that could mean something else."""
+    """Returns a ref's name for use in a URL: the short name, unless that is ambiguous."""
     short = ref.removeprefix(b"refs/heads/" if ref.startswith(b"refs/heads/") else b"refs/tags/")
     return short if list(_refs_at_start(view, short)) == [(short, ref)] else ref
 
 
 def is_ref(view: RepositoryView, name: bytes) -> bool:
-    """Whether a whole text is the short or the full name of a ref."""
+    """Returns whether a whole text is the short or the full name of a ref."""
     return name == _without_steps(name) and name in dict(_refs_at_start(view, name))
 
 
@@ -87,7 +87,10 @@ class VisibleCommits:
         return await self._located(view, name, ref, b"", may_write)
 
     async def fetchable(self, view: RepositoryView, name: bytes) -> bytes:
-        """The object that a REV names, if a fetch would give it. A tag is not peeled."""
+        """Resolves a revision to an object id, if the caller could also fetch that object.
+
+        A tag is not peeled.
+        """
         if len(name) > revisions.REVISION_BYTES_MAX:
             raise InvalidArgument(f"a revision has at most {revisions.REVISION_BYTES_MAX} bytes")
         if _is_id(view, name):

@@ -1,1 +1,3 @@
-"""What one request carries through every part: caller, context, origin, record, body and reply."""
+"""The parts of a request that all protocols share: its caller, context, limits, log line and
+body.
+"""

@@ -1,7 +1,7 @@
-"""Links git's advertisement to its next request, so that the two need one read index.
+"""Lets git's ref advertisement and the next request on its connection share one read index.
 
 Only the first two requests of a connection are linked, because a later pair may belong to different
-commands or, behind a proxy, to different clients. Must not know any protocol.
+commands or, behind a proxy, to different clients.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _PUSH_FOLLOWS_S = 1.0  # a push that took longer to prepare is checked against n
 
 
 class Conversation:
-    """What one SSH session, or one HTTP connection straight from a client, has asked so far."""
+    """The state that git's requests share within one SSH session or one direct HTTP connection."""
 
     def __init__(self) -> None:
         self._is_new = True
@@ -24,7 +24,7 @@ class Conversation:
         self.greeted_at = -math.inf  # when its only request so far asked for capabilities
 
     def begin(self) -> bool:
-        """Notes a request; returns whether it is the first."""
+        """Records that a request has arrived, and returns whether it is the connection's first."""
         is_first, self._is_new, self._push = self._is_new, False, None
         self.greeted_at = -math.inf
         return is_first
@@ -34,7 +34,9 @@ class Conversation:
         self._push, self._push_until = (user, path), time.monotonic() + _PUSH_FOLLOWS_S
 
     def is_expected_push(self, user: str, path: str) -> bool:
-        """Notes a push; returns whether the advertisement's read index holds for it."""
+        """Records that a push has arrived, and returns whether it may reuse the advertisement's
+        read index.
+        """
         is_expected = self._push == (user, path) and time.monotonic() < self._push_until
         self.begin()
         return is_expected

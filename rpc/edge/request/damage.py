@@ -1,4 +1,4 @@
-"""Decides what a request reports when this node's state fails a check."""
+"""Decides which error a request reports when this node's SQLite state is damaged."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ def skipped_if_unavailable() -> Iterator[None]:
 
 
 def after_proposal(damage: DamagedState) -> OutcomeUnknown:
-    """Returns the error for a change that was proposed. A rejection would say that it failed."""
+    """Returns "outcome unknown" for a write that found the damage after its Raft proposal.
+
+    A rejection would say that it failed.
+    """
     return OutcomeUnknown(
         f"the change may have been applied, but {damage.message}",
         next_step="retry with the same request id on another node",

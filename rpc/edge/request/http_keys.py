@@ -1,4 +1,4 @@
-"""The keys under which handlers leave notes in an HTTP request."""
+"""The keys under which handlers store per-request values in aiohttp's request object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a plain HTTP client from taking a broken stream for a whole one.
+"""Keeps an HTTP client from mistaking a truncated response of unknown length for a complete one.
 
 A stream is an answer without a length. Git's protocol and Connect's envelopes mark their own ends,
 and need none of this.
@@ -19,7 +19,7 @@ _REST = re.compile(r"bytes=0*[1-9][0-9]*-")
 
 
 def stream_refusal(request: web.Request) -> str:
-    """Returns why a request must get no stream, with advice; empty if it may get one."""
+    """Returns why this request must not get a response of unknown length; empty if it may."""
     if _has_hop_in_http_1_0(request):
         return (
             "over HTTP/1.0 a truncated response looks complete: use HTTP/1.1, in each proxy too "

@@ -1,7 +1,8 @@
-"""Admits this edge's expensive log entries one at a time, so that other requests get their turn.
+"""Lets this edge propose only one expensive Raft entry at a time, so that other requests do not
+starve.
 
 One thread on each node applies all entries, and every read waits for the entries before it. So
-expensive entries must wait here, and not in the log. Must not know what an entry does.
+expensive entries must wait here, and not in the log.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ SHARED_US: Final = 100_000  # for the entries that need no turn, together
 
 
 class LogTurns:
-    """The queue for expensive log entries. Users take turns. Lives in the edge's event loop."""
+    """The queue in which Raft entries that are expensive to apply wait before they are proposed.
+
+    Users take turns. Lives in the edge's event loop.
+    """
 
     def __init__(self, push: PushSection, metrics: EdgeMetrics) -> None:
         self._wait_s = push.wait_s
@@ -66,7 +70,9 @@ class LogTurns:
                 yield
 
     def pause(self, seconds: float) -> None:
-        """Delays the next turn, so that requests of several steps can finish before it."""
+        """Delays the next expensive entry, so that requests of several entries can finish before
+        it.
+        """
         ends = asyncio.get_running_loop().time() + seconds
         self._next_turn_at = max(self._next_turn_at, ends)
 

@@ -39,12 +39,12 @@ class NodeCounts:
         return sum(self._cells[column::_COLUMNS])
 
     def clear(self, row: int) -> None:
-        """Releases all that an ended process has counted."""
+        """Resets the counters of a process that has exited."""
         self._cells[row * _COLUMNS : (row + 1) * _COLUMNS] = memoryview(bytes(_ROW_BYTES)).cast("q")
 
 
 def format_counts(descriptor: int, rows: int) -> None:
-    """Makes an empty file a table for `NodeCounts`."""
+    """Initializes an empty file as the table of counters for `NodeCounts`."""
     os.write(descriptor, os.urandom(_SALT_BYTES))
     os.ftruncate(descriptor, _SALT_BYTES + rows * _ROW_BYTES)
 
@@ -61,15 +61,18 @@ class NodeCalls(Shares):
         self._counts = counts
 
     def has_capacity(self, caller: str) -> bool:
+        """Returns whether the caller may start another call, counting those of all processes."""
         self.taken = self._counts.total(_CALLS)
         return super().has_capacity(caller)
 
     def add(self, caller: str, count: int) -> None:
+        """Adds to the running calls of the caller, of its user and of the node."""
         self._counts.add(_CALLS, count)
         for name in {caller, user_of(caller)}:
             self._counts.add(_column(name, self._counts.salt), count)
 
     def of(self, caller: str) -> int:
+        """Returns the number of the caller's running calls in all processes."""
         return self._counts.total(_column(caller, self._counts.salt))
 
 

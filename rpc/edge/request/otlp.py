@@ -1,7 +1,7 @@
-"""Makes the spans of a request that has ended from its phases, and sends them by OTLP.
+"""Converts a finished request's phase timings to OpenTelemetry spans, and sends them by OTLP.
 
 The SDK reads the `OTEL_*` variables. Its thread sends the spans from a bounded queue, so no request
-waits for the receiver. Must not know any protocol of the clients.
+waits for the receiver.
 """
 
 from __future__ import annotations

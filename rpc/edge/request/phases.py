@@ -1,8 +1,7 @@
 """Measures the time that a request spends in each phase.
 
 At any moment a request is in exactly one phase, the innermost that is open, so the phases add up to
-the whole time. docs/troubleshooting.md lists their names. Must not know any protocol, nor who reads
-the phases.
+the whole time. docs/troubleshooting.md lists their names.
 """
 
 from __future__ import annotations
@@ -59,11 +58,13 @@ class Phases:
         self.started, self.traceparent = at, traceparent
 
     def age_s(self) -> float:
-        """The time since the request arrived."""
+        """Returns the time since the request arrived."""
         return perf_counter() - self.started
 
     def seconds(self) -> dict[str, float]:
-        """The time in each phase until now, in the order of first entry, with `OTHER` last."""
+        """Returns the time in each phase until now, in the order of first entry, with `OTHER`
+        last.
+        """
         seconds = dict(self.spent)
         seconds[self.current] = seconds.get(self.current, 0.0) + perf_counter() - self._since
         seconds[OTHER] = seconds.pop(OTHER, 0.0)
@@ -120,6 +121,6 @@ class Phase:
 
 
 def spent_s(name: str) -> float:
-    """The time that the running task's request has spent in a phase that it has left."""
+    """Returns the time that the running task's request has spent in a phase that it has left."""
     requests = current_phases.get()
     return requests[0].spent.get(name, 0.0) if requests else 0.0

@@ -74,7 +74,7 @@ class ReadSlots:
 
     @contextlib.asynccontextmanager
     async def take_for(self, kind: ReadKind, address: str) -> AsyncIterator[None]:
-        """Like `take`, for the current user at a client address."""
+        """Waits for a slot for the current user at this client address, and holds it."""
         limit = self._limits[kind]
         async with contextlib.AsyncExitStack() as stack:
             if (user := user_served()) == ANYONE:

@@ -1,9 +1,9 @@
-"""The record of changes: one line for each request that changes something or is refused.
+"""Writes one log line for each write request, with its user, refs and outcome.
 
 A line names the user, the address, the refs with their old and new values, and the outcome. Every
 protocol (git over HTTP and SSH, gRPC) begins a `Change` when a request arrives and ends it with the
 answer. Inner code adds what only it knows (the request id, the old values of refs) through
-`current_change()`. So no service writes a line of its own. Must not know any protocol.
+`current_change()`. So no service writes a line of its own.
 
 Part of it comes from clients and stays text (`storage/processes/logs.py` quotes it). Secrets
 never get here: no credential, no value of a push option, no URL of an import.
@@ -176,7 +176,7 @@ class Change(Work):
         forget_work(self._token)  # a connection serves its next request in the same task
 
     def part(self, request: Any) -> Change:
-        """The record of one of several requests that came in one call."""
+        """Returns a separate record for one request of a batched API call."""
         part = Change(self.action, self.via, self.client, self.agent)
         part.identity, part.request, part.on_end = self.identity, request, self.on_end
         return part
@@ -216,8 +216,9 @@ class Change(Work):
         results: Sequence[log_pb2.RefResult],
         former: Mapping[bytes, bytes | None] | None,
     ) -> None:
-        """Records apply's verdicts. `former` has the old values of the refs that had no expected
-        value; None if they are unknown."""
+        """Records the state machine's result for each ref. `former` has the old values of the refs
+        that had no expected value; None if they are unknown.
+        """
         self._changes, self._results, self._former = changes, results, former
         self.refs_count = len(changes)
         self.refs_refused = len(results) - [ref.status for ref in results].count(_OK)
@@ -258,7 +259,9 @@ class Change(Work):
     # ---- its end
 
     def hold(self) -> None:
-        """Delays the log line until one more `end`, for work that continues without the client."""
+        """Delays the log line until a matching call of `end`, for work that outlives the
+        request.
+        """
         self._held += 1
 
     def follow(self, task: asyncio.Task[Any]) -> None:
@@ -276,7 +279,7 @@ class Change(Work):
         self.end()
 
     def end(self) -> None:
-        """Releases one hold on the record. The last release writes the log line."""
+        """Releases one hold on the log line. The last release writes the log line."""
         self._held -= 1
         if self._held or self._is_ended:
             return
@@ -336,7 +339,7 @@ class Change(Work):
 
 
 def current_change() -> Change | None:
-    """The request that this task works for, if it is one that may change something."""
+    """Returns the log record of the running task's request; None unless that is a write."""
     work = current_work()
     return work if isinstance(work, Change) else None
 

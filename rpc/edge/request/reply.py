@@ -1,7 +1,4 @@
-"""Writes the response to a git request, with progress and keepalives while the work continues.
-
-Owns the order of what is written by two tasks. Must not know HTTP, SSH or what the bytes mean.
-"""
+"""Writes the response to a git request, with progress and keepalives while the work continues."""
 
 from __future__ import annotations
 
@@ -81,6 +78,7 @@ class FilePart(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The part's length in bytes."""
         return self.end - self.start
 
     def read(self) -> bytes:
@@ -95,7 +93,7 @@ class FilePart(NamedTuple):
 
 
 def too_short() -> Unavailable:
-    """The error for a file that ends before its part does."""
+    """Returns the error for a file that ends before its part does."""
     return Unavailable("a file is shorter than it was", next_step="try again")
 
 
@@ -146,7 +144,10 @@ class Liveness:
         self._task: asyncio.Task[None] | None = None
 
     def say(self, frames: bytes) -> None:
-        """Queues progress; quick work sends none of it. Called on the event loop."""
+        """Queues progress messages, which are sent only if the work takes long.
+
+        Called on the event loop.
+        """
         if frames:
             self._pending.append(frames)
             del self._pending[:-_PENDING_MAX]

@@ -1,4 +1,4 @@
-"""The digest that tells a retry from another request with the same id.
+"""Hashes a request's content, to distinguish a retry from another request that reuses its id.
 
 Apply stores it with each result. It has up to three parts, in this order:
 
@@ -22,7 +22,7 @@ _PART_BYTES = 8
 
 
 def chained(digest: bytes, *pieces: bytes) -> bytes:
-    """Returns the digest that continues `digest` with the pieces."""
+    """Extends a hash chain: hashes each piece together with the digest before it."""
     for piece in pieces:
         hasher = hashlib.sha256(digest)
         hasher.update(piece)
@@ -31,19 +31,19 @@ def chained(digest: bytes, *pieces: bytes) -> bytes:
 
 
 def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
-    """Returns the request's digest, in the short form if that says the same."""
+    """Combines a request's three partial digests into one; just `exact` if all are equal."""
     if exact == head == whole:
         return exact
     return exact[:EXACT_DIGEST_BYTES] + head[:_PART_BYTES] + whole[:_PART_BYTES]
 
 
 def long_form(digest: bytes) -> bytes:
-    """Returns the digest with its head and whole spelled out."""
+    """Expands a short digest into all three of its parts; returns a long one unchanged."""
     return digest + 2 * digest[:_PART_BYTES] if len(digest) == EXACT_DIGEST_BYTES else digest
 
 
 def is_same_request(stored: bytes, asked: bytes) -> bool:
-    """Returns whether both digests are of one request, as far as both streams were read."""
+    """Returns whether two digests are of the same request, as far as its messages were received."""
     if stored[:EXACT_DIGEST_BYTES] == asked[:EXACT_DIGEST_BYTES]:
         return True
     first, second = (long_form(digest)[EXACT_DIGEST_BYTES:] for digest in (stored, asked))
@@ -51,7 +51,7 @@ def is_same_request(stored: bytes, asked: bytes) -> bool:
 
 
 def is_other_request(stored: bytes, asked: bytes) -> bool:
-    """Returns whether the digests prove that a result is not that of the asking request."""
+    """Returns whether a stored result's digest proves that it belongs to a different request."""
     if not stored or not asked or is_same_request(stored, asked):
         return False
     # A node of 0.14.0 may have stored this very request, with another token or other chunks.

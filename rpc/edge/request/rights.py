@@ -1,4 +1,5 @@
-"""Roles, scopes and identities, and the role that a set of grants comes to. Pure.
+"""Defines roles, scopes and identities, and computes the role that a set of grants gives. It does
+no I/O.
 
 A *scope* is what a grant or a rule is attached to: `/`, a path with a slash at its end, or a
 repository id. A *resource* is what a request touches; it lies in several scopes.
@@ -66,7 +67,7 @@ class Limit(NamedTuple):
     missed: tuple[tuple[str, Limit], ...] = ()  # bindings that the job does not match, and why
 
     def allows(self, action: Action, resource: Resource) -> bool:
-        """Whether the action on the resource is within this limit."""
+        """Returns whether the action on the resource is within this limit."""
         if self.parts:
             return any(part.allows(action, resource) for part in self.parts)
         return action in self.actions and (
@@ -134,7 +135,7 @@ class Identity:
 
     @property
     def reads_all(self) -> bool:
-        """Whether the caller reads all repositories without grants, as the file's users do."""
+        """Whether the caller may read all repositories without a grant, as in the users file."""
         return not (self.limits or self.meets_seals) and self.role != "none"
 
     @property
@@ -151,19 +152,22 @@ ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"
 
 
 def deciding_grants(grants: Iterable[GrantRow], resource: Resource) -> list[GrantRow]:
-    """For each subject, the grant with the longest path, of the grants on a resource's scopes."""
+    """Returns each subject's most specific grant among those that apply to a resource."""
     scopes = resource.scopes
     widest_first = sorted(grants, key=lambda grant: -scopes.index(grant.scope))
     return list({grant.subject: grant for grant in widest_first}.values())
 
 
 def highest(roles: Iterable[str]) -> Role:
-    """The role that includes all of these."""
+    """Returns the strongest of these roles."""
     return max(cast(Iterable[Role], roles), key=ROLES.index, default="none")
 
 
 def normalize_scope(path: str) -> str:
-    """The normal form of `team/app`, `team/` or `/`. Raises InvalidArgument."""
+    """Normalizes the path of a repository (`team/app`), a folder (`team/`) or the root (`/`).
+
+    Raises InvalidArgument.
+    """
     if path == "/":
         return path
     if not path or path == "*" or path.endswith(("/*", "/**")):
@@ -175,7 +179,10 @@ def normalize_scope(path: str) -> str:
 
 
 def checked_name(name: str, what: str) -> str:
-    """The name of a user, a group or an issuer. Raises InvalidArgument."""
+    """Validates the name of a user, a group or an issuer, and returns it.
+
+    Raises InvalidArgument.
+    """
     if not NAME.fullmatch(name):
         raise InvalidArgument(
             f"{name[:80]!r} is not a valid name for {what}",

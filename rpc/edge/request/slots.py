@@ -39,7 +39,9 @@ class NotAcceptingWork(Unavailable):
 
 
 def line_hooks(metrics: EdgeMetrics, queue: str) -> LineHooks:
-    """Returns the hooks for a queue of requests. `queue` is its label in the metrics."""
+    """Returns the callbacks by which a queue detects clients that left, and counts reorderings.
+    `queue` is its label in the metrics.
+    """
     return LineHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
 
 
@@ -102,7 +104,9 @@ class OwnSlots[T]:
 
 
 def walk_slots(workers: int, metrics: EdgeMetrics) -> OwnSlots[Slots]:
-    """Returns the slots that limit each caller's checks of rules to one for each worker."""
+    """Returns the per-caller limit on concurrent history walks for rules, which is one per
+    worker.
+    """
     hooks = line_hooks(metrics, "rules")
     return OwnSlots(lambda: Slots(workers, hooks))
 
@@ -140,7 +144,9 @@ class RequestSlots:
         return self._slots.line.length
 
     def check_open(self) -> None:
-        """Raises Unavailable when this node takes no such request, even if a slot is free."""
+        """Raises Unavailable if this node accepts no new request of this kind, as during a
+        shutdown.
+        """
         if self._stopping.is_set():
             raise NotAcceptingWork("this node is shutting down", next_step="try again")
 
@@ -238,6 +244,7 @@ class PushSlots(RequestSlots):
         return ctx is not None and (ctx.fills_cache or ctx.began_at < self._drained_at)
 
     def check_open(self) -> None:
+        """Raises Unavailable if this node is stopping, drained or too unhealthy for pushes."""
         super().check_open()
         if self.drained and not self._outlasts_drain(current_request()):
             raise NotAcceptingWork(

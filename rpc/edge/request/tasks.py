@@ -25,7 +25,7 @@ class Tasks:
         return await shielded(self.begin(work, name))
 
     def begin[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
-        """Spawns work of the current request, whose record waits for it."""
+        """Starts a task for the current request, whose log line waits until the task ends."""
         task = self.spawn(work, name)
         change = current_change()
         if change is not None:

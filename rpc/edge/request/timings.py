@@ -1,7 +1,4 @@
-"""Reports a request's time by phase: in the log if it was slow, in a trace, and to a pusher.
-
-Owns what counts as slow. Must not know any protocol.
-"""
+"""Reports a request's time by phase: in the log if it was slow, in a trace, and to a pusher."""
 
 from __future__ import annotations
 
@@ -81,7 +78,7 @@ class Timings:
 
 
 def read_outcome(error: object) -> tuple[str, str]:
-    """The outcome and the reason of a read that ended with this exception, or with None."""
+    """Returns the outcome and reason to log for a read that raised `error`, or succeeded (None)."""
     if error is None:
         return "ok", ""
     if isinstance(error, QuorepoError):
@@ -92,7 +89,7 @@ def read_outcome(error: object) -> tuple[str, str]:
 
 
 def timing_table(phases: Phases, request_id: bytes) -> str:
-    """The answer to `git push -o timing`."""
+    """Formats a push's time by phase, for `git push -o timing`."""
     seconds = phases.seconds()
     rows = [*seconds.items(), ("total", sum(seconds.values()))]
     lines = [f"  {name:<10}{spent_s:9.3f} s\n" for name, spent_s in rows]

@@ -1,7 +1,6 @@
 """Sets up tracing if the standard `OTEL_*` variables ask for it.
 
-OpenTelemetry is an extra of the package, so only `otlp.py` imports it, and only on demand. Must not
-know any protocol of the clients.
+OpenTelemetry is an extra of the package, so only `otlp.py` imports it, and only on demand.
 """
 
 from __future__ import annotations
@@ -23,10 +22,13 @@ class Traces(Protocol):
     """The interface that exports finished requests as traces, in the background."""
 
     def add(self, request: Ended, phases: Phases) -> str:
-        """Takes a request that ends now. Returns the id of its trace; empty: it is not sampled."""
+        """Queues the trace of a request that has just ended.
+
+        Returns the id of its trace; empty: it is not sampled.
+        """
 
     async def close(self) -> None:
-        """Sends what is left, if the receiver takes it at once."""
+        """Flushes the queued traces, if the receiver accepts them at once."""
 
 
 def open_traces(node: str, on_problem: Callable[[], None]) -> Traces | None:

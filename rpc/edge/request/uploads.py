@@ -1,8 +1,7 @@
 """Reads request bodies under limits, and writes an incoming pack to a quarantine file.
 
 Limits are checked as the bytes arrive, so a client cannot fill the memory or the disk first.
-Nothing here is verified yet: a worker takes the upload over for that. Must not know HTTP, git
-commands or what a pack is.
+Nothing here is verified yet: a worker takes the upload over for that.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class Bodies:
     @classmethod
     @contextlib.contextmanager
     def holding(cls, body: bytes) -> Iterator[None]:
-        """Keeps counting a complete body, such as while it waits for a thread that parses it."""
+        """Counts a received body against the memory limit until the block ends."""
         counts = cls.counts
         counts.add(BODY_BYTES, len(body))
         try:
@@ -80,12 +79,15 @@ class Incoming:
         self._waited_s, self._checked_bytes = -self._idle_timeout_s, self.received_bytes
 
     async def discard(self, bytes_max: int) -> None:
-        """Reads to the end, or a little beyond `bytes_max` in all. Raises as `read`."""
+        """Discards the body up to its end, or until more than `bytes_max` were received.
+
+        Raises as `read`.
+        """
         while self.received_bytes <= bytes_max and await self.read():
             pass
 
     async def read(self) -> bytes:
-        """The next piece; b"" at the end.
+        """Returns the next piece; b"" at the end.
 
         Raises:
             Unavailable: the client sent nothing for the idle timeout.
@@ -146,7 +148,7 @@ class Incoming:
         self._pushed_back = piece + self._pushed_back
 
     async def read_all(self, bytes_max: int, limit: str) -> bytes:
-        """The whole body.
+        """Returns the whole body.
 
         Raises:
             LimitExceeded: more than `bytes_max` bytes; `limit` is the configuration key.
@@ -276,8 +278,8 @@ class Upload:
 
 
 def remove_abandoned_uploads(layout: GroupLayout) -> int:
-    """Removes what an edge that was killed left behind; only before this edge takes its first push.
-    The files of running processes stay, because the core may be writing them.
+    """Removes the partial uploads that a killed edge left in quarantine; call it before the first
+    push. The files of running processes stay, because the core may be writing them.
 
     Returns:
         How many files.

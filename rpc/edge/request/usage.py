@@ -1,7 +1,4 @@
-"""Tracks the recent requests, CPU time and traffic of each repository and each user.
-
-Owns the window of time and the bound on memory. Must not know what a name means.
-"""
+"""Tracks the recent requests, CPU time and traffic of each repository and each user."""
 
 from __future__ import annotations
 
@@ -65,7 +62,7 @@ class RecentUsage:
         self._current_ends = float("-inf")
 
     def add(self, name: str, amounts: Amounts) -> None:
-        """Counts amounts for a name, now."""
+        """Adds usage for a repository or user to the current period."""
         if (now := self._clock()) >= self._current_ends:
             self._current, self._current_ends = {}, now + _PERIOD_S
             self._periods.append((now, self._current))
@@ -87,7 +84,7 @@ class RecentUsage:
 
 
 def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Used]:
-    """The sum of each name's parts."""
+    """Sums up usage by repository or user."""
     sums: dict[str, Used] = {}
     for name, amounts in parts:
         if name not in sums:

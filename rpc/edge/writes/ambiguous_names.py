@@ -1,4 +1,4 @@
-"""Finds the new refs that would share a name with a protected ref. Pure.
+"""Finds the new refs whose short name would be ambiguous with a protected ref's. It does no I/O.
 
 Two refs are *rivals* if one name can mean both, such as `main` for a branch and a tag. git and the
 API then take the first in the order of gitrevisions(7), and `git push` may refuse the name.
@@ -29,7 +29,8 @@ def ambiguous(
     rules: Sequence[RefRule],
     coming_head: bytes = b"",
 ) -> Iterator[tuple[bytes, bytes, RefRule]]:
-    """Yields (new name, rival, the rule that protects either). All `rules` protect refs.
+    """Yields (new name, the ref with the same short name, the rule that protects either). All
+    `rules` protect refs.
 
     `head` is the default branch, and `coming_head` the one that the new refs make the default.
     """

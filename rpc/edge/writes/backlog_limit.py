@@ -1,4 +1,6 @@
-"""Refuses new bytes while too many wait for the tier: rule S5 of cluster/tier/DESIGN.md."""
+"""Refuses writes while too many bytes wait for their upload to cold storage (rule S5 of
+cluster/tier/DESIGN.md).
+"""
 
 from __future__ import annotations
 

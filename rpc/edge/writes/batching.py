@@ -1,7 +1,7 @@
 """Batches concurrent work of one kind, as in a database's group commit.
 
 Under each key one batch is under way, and all callers that arrive meanwhile form the next batch. No
-timer collects them, so a lone caller does not wait. Must not know what the work is.
+timer collects them, so a lone caller does not wait.
 """
 
 from __future__ import annotations
@@ -57,8 +57,11 @@ class Batches[Item, Answer]:
     async def join(
         self, key: Hashable, item: Item, alone: Callable[[], Awaitable[Answer]]
     ) -> Answer:
-        """Returns the item's answer from its group, or else from `alone`, which runs in the
-        caller's task. A caller that is cancelled before its batch starts is left out of it."""
+        """Adds an item to the next batch and returns its result, or awaits `alone` if it is not
+        batched.
+
+        A caller that is cancelled before its batch starts is left out of it.
+        """
         loop = asyncio.get_running_loop()
         if key not in self._waiting:
             self._waiting[key] = []

@@ -5,8 +5,6 @@ node nearest the leader, or with the quickest work, could win for ever. The log 
 the winner sees them and pauses before it continues. It cannot know how long the other node needs,
 so after a pause that was too short the next pause is four times as long. It keeps working for half
 of the time in any case, because the losers may have left.
-
-Must not know what the branch is changed to.
 """
 
 from __future__ import annotations

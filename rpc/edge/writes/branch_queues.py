@@ -2,8 +2,7 @@
 
 A writer that builds on a branch's tip and loses the race has wasted its work, and most of forty
 simultaneous writers would lose. So writers queue, and hold no worker and no slot while they wait.
-Must not know what a turn is used for, or why it was lost. Two simultaneous turns are harmless: they
-only cost one writer another attempt.
+Two simultaneous turns are harmless: they only cost one writer another attempt.
 """
 
 from __future__ import annotations
@@ -46,13 +45,13 @@ class BranchQueues:
         self._lines: dict[Hashable, _Line] = {}
 
     def is_free(self, thing: Hashable) -> bool:
-        """Returns whether no writer holds or waits for the turn at `thing`."""
+        """Returns whether no writer on this node holds or waits for the branch `thing`."""
         return thing not in self._lines
 
     @contextlib.asynccontextmanager
     async def turn(self, thing: Hashable, timeout_s: float = math.inf) -> AsyncIterator[None]:
-        """Waits for the writer's turn at `thing`, and holds it. Users take turns. A cancelled
-        writer gives up its place.
+        """Waits until the earlier writers of the branch `thing` are done, and holds it for the
+        block. Users take turns. A cancelled writer gives up its place.
 
         Raises:
             Unavailable: too many wait already, or no turn came within `timeout_s`.

@@ -1,4 +1,4 @@
-"""Finds the branches and tags whose place in a clone a new ref would take.
+"""Finds the refs that collide with a new ref on a case-insensitive file system.
 
 A clone stores refs as files. macOS and Windows ignore the case of their names, and macOS also their
 Unicode normalization. So `Main` is a *twin* of `main`: a fetch writes both to one file. A twin is
@@ -41,11 +41,13 @@ class _Rival(NamedTuple):
 
 
 class SearchTooLarge(Exception):
-    """Raised when the names are so many, so long or so alike that the search gives up."""
+    """Raised when the search for colliding ref names exceeds its limit of steps."""
 
 
 class CaseTwins:
-    """Checks new names against the rules that protect their twins."""
+    """Checks whether a new ref differs from a protected ref only in case or Unicode
+    normalization.
+    """
 
     def __init__(
         self,
@@ -62,7 +64,8 @@ class CaseTwins:
     def escaped(
         self, name: bytes, is_visible: Callable[[bytes], bool]
     ) -> tuple[bytes, RefRule] | None:
-        """Returns a twin of `name`, and a rule that protects only that twin.
+        """Returns a ref that collides with `name`, and a rule that protects that ref but not
+        `name`.
 
         Raises SearchTooLarge.
         """
@@ -112,7 +115,10 @@ class CaseTwins:
 
 
 class TwinSearch:
-    """Searches one repository for other spellings of names. Its methods raise SearchTooLarge."""
+    """Searches a repository for refs that differ from a name only in case or Unicode normalization.
+
+    Its methods raise SearchTooLarge.
+    """
 
     def __init__(
         self,
@@ -127,15 +133,17 @@ class TwinSearch:
         self._steps_left = steps_max
 
     def refs_beside(self, name: bytes) -> Iterator[bytes]:
-        """Yields a ref for each other spelling of a branch or tag, or of one of its folders."""
+        """Yields a ref for each case variant of a branch or tag, or of one of its folders."""
         for spelling, rest in self.spellings(name, (b"",)):
             if spelling + rest != name:
                 yield from (one for one in self.firsts(spelling) if one == spelling)
                 yield from self.firsts(spelling, b"/")
 
     def spellings(self, name: bytes, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the spellings that refs begin with, of each folder of a branch or tag and of its
-        whole name. Each comes with the rest of `name`."""
+        """Yields the case variants that refs use for each folder of a name, and for the whole name.
+
+        Each comes with the rest of `name`.
+        """
         _, kind, *parts = name.split(b"/")
         spellings = [b"refs/%s/" % kind]
         for count, part in enumerate(parts, 1):
@@ -146,8 +154,9 @@ class TwinSearch:
             spellings = self._extended(spellings, b"/", starts) if rest else []
 
     def firsts(self, start: bytes, end: bytes = b"") -> list[bytes]:
-        """Returns the first coming and the first stored name that begin with a spelling that was
-        found, and then `end`."""
+        """Returns the first new and the first stored ref name that begin with `start` and then
+        `end`.
+        """
         self._steps_left -= 1
         prefix = start + end
         place = bisect.bisect_left(self._coming, prefix)

@@ -1,4 +1,4 @@
-"""Refuses, or warns of, the branches and tags that are named after another commit."""
+"""Refuses, or warns of, a branch or tag whose name is the id of a different commit."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _SCANNED_AT_ONCE_MAX = 200  # refs, on the event loop
 
 @dataclasses.dataclass(eq=False, repr=False)
 class CommitNames:
-    """Compares the names of refs with the commits that a caller may read."""
+    """Finds the refs whose name is the id of a different commit that the caller may read."""
 
     portable_names: PortableNames
     reads: Reads
@@ -58,8 +58,11 @@ class CommitNames:
         packs: Sequence[log_pb2.PackAddition],
         rules: Sequence[RefRule],
     ) -> dict[bytes, str]:
-        """Refuses the changes that would make a ref misnamed, if one of `rules` protects any ref.
-        Warns the caller of the other misnamed refs. Raises what workers raise."""
+        """Refuses the refs that would be named like another commit's id, if one of `rules` protects
+        any ref.
+
+        Warns the caller of the other misnamed refs. Raises what workers raise.
+        """
         new = [(change.name, change.new) for change in changes if change.new]
         if not (found := await self._find(ctx, target, new, packs)):
             return {}
@@ -78,8 +81,11 @@ class CommitNames:
         return refused
 
     async def warn_of_stored(self, path: str, repository_id: str) -> None:
-        """Warns the caller of a repository's misnamed and unportable refs. A failure becomes a
-        warning too, because the caller's change is done."""
+        """Warns the caller of stored refs that are named like a commit id, or that fail on macOS or
+        Windows.
+
+        A failure becomes a warning too, because the caller's change is done.
+        """
         ctx = required_request()
         await self.portable_names.warn_of_all(ctx, repository_id)
         try:

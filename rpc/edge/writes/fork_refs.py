@@ -1,4 +1,4 @@
-"""Chooses the refs and the HEAD of a fork that takes only some refs. Pure."""
+"""Chooses the refs and the HEAD of a fork that takes only some refs. It does no I/O."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class ForkRefs:
     def choose(
         cls, view: RepositoryView, patterns: Sequence[str], hidden: tuple[bytes, ...]
     ) -> tuple[ForkRefs, dict[bytes, bytes]]:
-        """Returns the selection that the patterns make, and its refs in `view`. Blocks.
+        """Matches the patterns against the source's refs, and returns the selection and the
+        matching refs. Blocks.
 
         Raises NotFound for a name that the source lacks, or if no ref is left. As in `git fetch`,
         one wildcard among others may match nothing.
@@ -49,7 +50,7 @@ class ForkRefs:
         return dataclasses.replace(choice, head=head), refs
 
     def among(self, refs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-        """The chosen refs. Blocks."""
+        """Returns those of `refs` that the selection matches and that are not hidden. Blocks."""
         matches = compile_patterns(*self.patterns, with_tags=True).match
         return {n: oid for n, oid in refs.items() if matches(n) and not is_hidden(n, self.hidden)}
 

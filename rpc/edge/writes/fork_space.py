@@ -1,4 +1,4 @@
-"""Refuses a fork that would not fit on the disks, before the log has it.
+"""Refuses a fork that would not fit on the disks, before it is proposed.
 
 The command of a fork is tiny, but apply makes a row for every ref and LFS file, a folder, and
 sometimes a copy of a pack (storage/disk/links.py). The disk reserve would notice that too late.
@@ -46,7 +46,7 @@ class ForkSpace:
 
     @contextlib.asynccontextmanager
     async def taken(self, source: RepositoryView, new_path: str) -> AsyncIterator[None]:
-        """Holds space for one fork while the block runs. Raises StorageFull."""
+        """Reserves disk space for one fork while the block runs. Raises StorageFull."""
         own, copied = await self._reads.states.in_group(source.group, lambda c: _cost(c, source))
         self._forks += 1
         self._bytes += own

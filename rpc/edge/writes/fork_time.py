@@ -18,7 +18,10 @@ _PACK_US: Final = 40  # with its hard links
 
 
 def fork_cost_us(connection: Connection, source: RepositoryView, patterns: Sequence[str]) -> int:
-    """Returns the CPU time in microseconds. With patterns, it counts the refs that apply reads."""
+    """Estimates the CPU time to apply a fork, in microseconds.
+
+    With patterns, it counts the refs that apply reads.
+    """
     globs = [glob for pattern in patterns for glob in globs_of(pattern, with_tags=True)]
     query = "SELECT count(*) FROM refs WHERE repository_id = ? AND name >= ? AND name < ?"
     refs: int = sum(

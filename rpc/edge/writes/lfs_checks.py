@@ -1,8 +1,7 @@
 """Checks the new commits of a change against the repository's LFS locks and files.
 
 Commits that any ref has already are accepted, as in git-lfs's own check. A forced update needs no
-new commit to undo a file, so it is also checked for what it discards. Must not know when it is
-asked (`rpc/edge/writes/transaction_gate.py`).
+new commit to undo a file, so it is also checked for what it discards.
 """
 
 from __future__ import annotations
@@ -152,7 +151,8 @@ class LfsChecker:
         return await self._first_refusals(checks, changes)
 
     async def check_head(self, ctx: RequestContext, view: RepositoryView, commit: bytes) -> None:
-        """Refuses to detach a fork's HEAD at a commit that points to a withheld LFS file.
+        """Refuses to detach a fork's HEAD at a commit that points to an LFS file that is hidden in
+        the fork.
 
         A change of HEAD does not pass the gate, but makes a commit reachable as a ref update does.
         Raises RefsRefused, and what workers raise.
@@ -307,7 +307,7 @@ class LfsChecker:
         return bool(view and view.row.forked_from) and not self.guard.may(ctx.identity, "admin")
 
     async def own_urls(self) -> list[str]:
-        """The cluster's addresses, as `.lfsconfig` may name them.
+        """Returns the cluster's addresses, as `.lfsconfig` may name them.
 
         Nodes register no SSH address, so every host of an HTTP address counts for SSH too.
         """

@@ -1,7 +1,7 @@
-"""Stores an uploaded LFS file: on a majority of the disks, then in the log, and then answers.
+"""Stores an uploaded LFS file on a majority of the nodes, and then records it in the Raft log.
 
 Small files that arrive together share their copies, their syncs and their entry. A large file goes
-to the other voters while it arrives. Must not know where the bytes come from, nor who may upload.
+to the other voters while it arrives. It does not check who may upload.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class LfsUploads:
         chunks: AsyncIterable[bytes],
         origin: Origin,
     ) -> None:
-        """Returns once the repository has the file, on a majority. Repeating is harmless.
+        """Copies a file to a majority of the nodes, and adds it to the repository. Repeating is
+        harmless.
 
         Raises:
             WrongContent, StorageFull: no node keeps anything of the file.

@@ -1,4 +1,4 @@
-"""Chooses the accepted tips at which a check of new commits stops. Must not know the check."""
+"""Limits a check of pushed history to the commits that the existing refs do not reach."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ async def find_faults[Fault](
     all_accepted: Callable[[], Awaitable[set[bytes]]],
     ref_count: int,
 ) -> list[Fault]:
-    """Returns the faults beyond all accepted tips, or none if there is none beyond those in `near`.
+    """Checks the commits that no accepted tip reaches, and returns their faults. Returns none if
+    the commits beyond the tips in `near` have none.
 
     There may be very many refs, so `near` is tried first. That walk gives up when it would cost
     more than all refs do, as for a new branch on top of a long-lived one.

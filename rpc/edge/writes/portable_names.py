@@ -37,7 +37,8 @@ _STORED_AT_ONCE_MAX = 100
 
 @dataclasses.dataclass(eq=False, repr=False)
 class PortableNames:
-    """Adds at most one warning about the names of refs to a request. It never names a hidden ref.
+    """Warns a caller, at most once per request, of ref names that fail on macOS or Windows. It
+    never names a hidden ref.
 
     A failure becomes a warning too, because the caller's change is done.
     """
@@ -48,7 +49,7 @@ class PortableNames:
     async def warn_of_new(
         self, ctx: RequestContext, reservation: Reservation, names: Sequence[bytes]
     ) -> None:
-        """Warns the caller of the refs that it has just created."""
+        """Warns the caller if the refs that it has just created fail on macOS or Windows."""
         if ctx.has_warned_of_names or not (names := self._fetched(names)):
             return
 
@@ -66,7 +67,7 @@ class PortableNames:
                 log.warning("unportable refs", extra=fields(path=reservation.path, warning=warning))
 
     async def warn_of_all(self, ctx: RequestContext, repository_id: str) -> None:
-        """Warns the caller of all refs of a repository."""
+        """Warns the caller if any ref of a repository fails on macOS or Windows."""
 
         def check(limit: int | None, state: Connection) -> str | None:
             names = _stored_names(state, repository_id, limit)

@@ -39,7 +39,7 @@ def early_refusals(
     hidden_prefixes: tuple[bytes, ...] = (),
     is_copy: bool = False,
 ) -> dict[int, str]:
-    """The changes that cannot be applied to `refs`, by position, with the reason for the client.
+    """Returns, by position, why changes cannot be applied to `refs`, as far as that needs no pack.
 
     `is_copy`: the refs already exist elsewhere, so they keep names that break clones.
 
@@ -76,7 +76,7 @@ def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectF
 
 
 def is_stale_reason(reason: str) -> bool:
-    """Whether a refusal comes from `stale_reason`, so that another attempt may succeed."""
+    """Returns whether a refusal comes from `stale_reason`, so that another attempt may succeed."""
     return reason.startswith("cannot lock ref")
 
 

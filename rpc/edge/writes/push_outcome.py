@@ -42,16 +42,16 @@ class PushOutcome:
     explanation: str = ""  # for people, on side-band 2
 
     def open(self) -> list[int]:
-        """The positions of the refs that have no status yet."""
+        """Returns the positions of the refs that have no status yet."""
         return [i for i in range(self.count) if i not in self.statuses]
 
     def settle(self, status: RefStatus) -> None:
-        """Gives this outcome to all refs that are still open."""
+        """Gives this status to all refs that have none yet."""
         for position in self.open():
             self.statuses[position] = status
 
     def refuse_pack(self, cause: str) -> None:
-        """Refuses all open refs, because their pack was refused."""
+        """Refuses all refs without a status, because their pack was refused."""
         self.unpack = cause
         if positions := self.open():
             # isomorphic-git shows only the refs' reasons. One suffices, and keeps the report small.
@@ -67,7 +67,7 @@ class PushOutcome:
             self.unpack = cause
 
     def mark_unknown(self, cause: str) -> None:
-        """Marks the outcome of all open refs as unknown."""
+        """Marks the outcome of all refs without a status as unknown."""
         self.unpack = without_conclusion(cause)
         self.settle(Unknown())
 
@@ -86,7 +86,7 @@ class PushOutcome:
         return "failed" if error is not None and is_fault(error) else "rejected"
 
     def report(self, changes: Sequence[RefChange], capabilities: PushCapabilities) -> bytes:
-        """The bytes that end the answer to a push."""
+        """Encodes git's report-status, which ends the response to a push."""
         statuses = [(change.name, self.statuses[i]) for i, change in enumerate(changes)]
         loud = dataclasses.replace(capabilities, quiet=False)
         explanation = push_progress(self.explanation, loud) if self.explanation else b""

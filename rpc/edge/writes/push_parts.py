@@ -1,8 +1,5 @@
 """Commits the refs of one push, in several transactions if they do not fit one log entry.
 
-Owns the order of the parts, the request id of each, and what a repeated push is told of those that
-were decided before. Must not know the wire protocol, nor where the objects come from.
-
 The first part has the push's own request id, the others have ids derived from it. So a push that is
 sent again finds how far it came, and continues there. Each part has its own outcome. If a part's
 outcome is unknown, the later refs are not proposed, and the report says so.
@@ -82,8 +79,8 @@ class PushParts:
     # ---- a push that was sent before
 
     async def replay_answers(self, target: Target, origin: Origin) -> Target:
-        """Repeats the first answers for the parts that were decided. Returns the target for the
-        refs that are still open.
+        """Gives a retried push the stored results of its transactions that were already applied.
+        Returns the target for the refs that are still open.
 
         Raises:
             Rejected: the request id belongs to another push.

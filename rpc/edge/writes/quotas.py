@@ -118,7 +118,7 @@ class Quotas:
         self._rules_index = 0
 
     def on(self, path: str) -> list[Quota]:
-        """The quotas on and above a path."""
+        """Returns the quotas of the folders that contain a path."""
         if not self._directory.is_in_use:
             return []
         return self._directory.remembered(self._stored, path)
@@ -133,7 +133,7 @@ class Quotas:
                 raise refusal
 
     async def admit_arrival(self, path: str, repository_id: str, source_id: str) -> None:
-        """Reserves quota for a repository that comes to a free path with `source_id`'s files.
+        """Reserves quota for the files of `source_id`, which a repository brings to a free path.
 
         A request for a taken path may be a retry, so it is left to apply.
         """
@@ -146,8 +146,11 @@ class Quotas:
     async def check_folder(
         self, path: str, entered: Collection[str], count: int, files: Mapping[bytes, int]
     ) -> None:
-        """Checks that a folder with `count` repositories and these files fits at `path`, by the
-        quotas of the parents that it enters. Reserves nothing. Raises QuotaExceeded."""
+        """Checks that a moved folder, with `count` repositories and these files, fits the quotas of
+        its new parents.
+
+        Reserves nothing. Raises QuotaExceeded.
+        """
         quotas = [quota for quota in self.on(path) if quota.folder in entered]
 
         def check() -> None:

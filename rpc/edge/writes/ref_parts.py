@@ -1,9 +1,8 @@
 """Splits and orders ref changes that do not fit one log entry.
 
-Pure: it must not know how a part is proposed, or what becomes of it. Apply takes one entry at a
-time, so the order decides what a single entry would get right by itself: a ref that stands in the
-way of a new one (`a` of `a/b`) goes before it, and the branch that HEAD of a new repository should
-point to comes first, for HEAD follows the first branches.
+Apply takes one entry at a time, so the order decides what a single entry would get right by itself:
+a ref that stands in the way of a new one (`a` of `a/b`) goes before it, and the branch that HEAD of
+a new repository should point to comes first, for HEAD follows the first branches.
 """
 
 from __future__ import annotations
@@ -40,7 +39,10 @@ class EntryLimit:
 
     @classmethod
     def of(cls, config: NodeConfig) -> EntryLimit:
-        """This node's limits. A low limit on the refs of a push also limits a transaction."""
+        """Returns the limit that a node's configuration sets.
+
+        A low limit on the refs of a push also limits a transaction.
+        """
         limits = config.limits
         refs_max, key = min(
             (limits.refs_per_transaction_max, "limits.refs_per_transaction_max"),
@@ -64,7 +66,7 @@ class EntryLimit:
             )
 
     def fits(self, changes: Sequence[RefChange]) -> bool:
-        """Whether all these changes fit into one entry of the Raft log."""
+        """Returns whether all these changes fit into one entry of the Raft log."""
         return self._count(changes, self.refs_max) == len(changes)
 
     def parts(self, changes: Sequence[RefChange]) -> Iterator[Sequence[RefChange]]:
@@ -100,7 +102,7 @@ def apply_cost_us(changes: Sequence[RefChange]) -> int:
 
 
 def check_depth(changes: Sequence[RefChange]) -> None:
-    """Raises LimitExceeded if the names are too deep for one log entry."""
+    """Raises LimitExceeded if the ref names have too many path components for one Raft entry."""
     if (levels := sum(map(_deep_levels, changes))) > _DEEP_LEVELS_MAX:
         raise LimitExceeded(
             f"the names of {len(changes)} refs have {levels} levels below level {_FREE_LEVELS},"
@@ -117,7 +119,7 @@ def _deep_levels(change: RefChange) -> int:
 
 
 def in_order(changes: Sequence[RefChange]) -> list[int]:
-    """The positions of the changes in the order in which they should reach the log.
+    """Returns the positions of the changes, in the order in which they should be proposed.
 
     The order depends only on the changes, so a repeated request gets the same order.
     """
@@ -132,7 +134,9 @@ def in_order(changes: Sequence[RefChange]) -> list[int]:
 
 
 def default_branch(names: Sequence[bytes]) -> bytes:
-    """Where HEAD should point in a repository that begins with these refs; empty: no branch."""
+    """Returns the branch for HEAD in a repository that begins with these refs; empty if there is
+    none.
+    """
     branches = [name for name in names if name.startswith(_BRANCHES)]
     known = set(branches)
     preferred = (name for name in _PREFERRED_HEADS if name in known)

@@ -68,9 +68,11 @@ class RepositoryExpiries:
     async def check_move(
         self, repository_id: str, path: str, new_path: str, *, is_deleted: bool = False
     ) -> list[str]:
-        """Raises Rejected if a rename or an undeletion takes an expiry into another folder, whose
-        users would not expect the deletion. Returns a warning instead while no caller can ask to
-        keep the expiry."""
+        """Raises Rejected if a rename or an undeletion would move a repository that is due to
+        expire into another folder, whose users would not expect that.
+
+        Returns a warning instead while no caller can ask to keep the expiry.
+        """
         if Resource(path).scopes == Resource(new_path).scopes:
             return []
         rows = await self.states.in_group(

@@ -133,8 +133,9 @@ class RepositoryRules:
             )
 
     def check_deletion(self, path: str) -> None:
-        """Raises PermissionDenied if the deletion would take refs that a rule from above
-        protects."""
+        """Raises PermissionDenied if a parent folder's rule protects refs that the deletion would
+        remove.
+        """
         self._check_vacating(path, f"delete {path!r}")
 
     def check_expiry(self, path: str) -> None:
@@ -209,7 +210,8 @@ class RepositoryRules:
     async def check_fork(
         self, origin: Origin, view: RepositoryView, new_path: str, patterns: Sequence[str]
     ) -> Callable[[log_pb2.ForkRepository], None]:
-        """Checks a fork against the rules and callbacks, and returns a last check of its command.
+        """Checks a fork against the rules and callbacks, and returns a check to run just before its
+        proposal.
 
         That check also fills in the chosen refs and pins the revision that was checked. If the path
         is taken, the request may be a retry, which apply must answer. A refusal is then left to the

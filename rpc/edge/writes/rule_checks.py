@@ -1,7 +1,7 @@
 """Checks ref changes against the rules of a path, and explains each refusal.
 
 A verdict holds only for the old value of the ref that it was reached for. The gate makes apply
-compare that value (rpc/edge/writes/transaction_gate.py). Must not know where the rules come from.
+compare that value (rpc/edge/writes/transaction_gate.py).
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ class RefsRefused(PermissionDenied):
 
 
 def needs_name_check(change: RefChange) -> bool:
-    """Returns whether a change needs `by_names`: it may create a ref, or is in refs/replace/.
+    """Returns whether a change could shadow a protected ref: it may create a ref, or is in
+    refs/replace/.
 
     There a rule can refuse a ref that it does not match.
     """
@@ -130,7 +131,7 @@ class RuleChecker:
         accepted: Sequence[bytes],
         packs: Sequence[log_pb2.PackAddition],
     ) -> bool:
-        """Whether new tips and accepted ones reach a common commit."""
+        """Returns whether new tips and accepted ones reach a common commit."""
         new = [
             NewPack(p.digest, p.pack, p.index) for p in packs if p.digest not in view.pack_digests
         ]
@@ -179,7 +180,10 @@ class RuleChecks:
 
     @cached_property
     def protecting(self) -> list[RefRule]:
-        """The rules that limit more than sizes. They also restrict the names of other refs."""
+        """The rules that protect refs, and do not only limit sizes.
+
+        They also restrict the names of other refs.
+        """
         return [rule for rule in self._rules if rule.protects]
 
     def without_objects(self, push_bytes: int = 0, repository_bytes: int = 0) -> dict[bytes, str]:
@@ -218,7 +222,8 @@ class RuleChecks:
         is_new: bool,
         coming_head: bytes = b"",
     ) -> None:
-        """Checks what these changes would do to protected refs of other names.
+        """Refuses the changes that would shadow a protected ref by their name, or replace its
+        objects.
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
         `coming_head`: the branch that the changes make the default, if they decide that.

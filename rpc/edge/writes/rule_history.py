@@ -1,4 +1,6 @@
-"""Finds the values that refs held under a signature rule, which a restore may bring back."""
+"""Finds the values that refs had while a rule required signatures, so that a restore may bring them
+back.
+"""
 
 from __future__ import annotations
 

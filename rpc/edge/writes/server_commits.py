@@ -1,9 +1,9 @@
 """Makes commits and tags on the server: reads a ref, builds the objects, and moves the ref.
 
-Owns exactly-once for them. A request is a chain of attempts, each under a request id of its own
-that follows from the client's one. Apply keeps what it said to each, with the answer that the
-client is given; the next attempt is made only where the one before is kept as *stale*. So a
-repeated request, on any node, walks the same chain and ends at the same commit. Must not know gRPC.
+Each request takes effect exactly once. A request is a chain of attempts, each under a request id of
+its own that follows from the client's one. Apply keeps what it said to each, with the answer that
+the client is given; the next attempt is made only where the one before is kept as *stale*. So a
+repeated request, on any node, walks the same chain and ends at the same commit.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Built:
 
     @classmethod
     def of(cls, made: Made, expected: bytes | None, taken: Sequence[bytes] = ()) -> Built:
-        """Returns the change of a ref to an operation's result."""
+        """Returns the ref update and the pack for the objects that an operation has made."""
         packs = [pack_addition(made.pack)] if made.pack else []
         has_pointers = bool(made.pack and made.pack.has_lfs_pointers)
         return cls(
@@ -123,7 +123,9 @@ class _Early:
     built: Built | Exception
 
     def still_holds(self, now: RepositoryView, file_rules: list[FileRule]) -> bool:
-        """Whether the view and rules that the attempt used are current, as far as is known."""
+        """Returns whether the view and rules that the attempt used are current, as far as is
+        known.
+        """
         if file_rules != self.file_rules:
             return False
         before = self.view.row
@@ -380,7 +382,8 @@ class Operations:
         caller: Identity,
         keeps: bytes | None = None,
     ) -> Made | Conflicts:
-        """Makes objects, in a worker unless they are small. Only a worker's job needs a slot.
+        """Builds the objects of a commit, merge or tag, in a worker unless they are small. Only a
+        worker's job needs a slot.
 
         `keeps`: see `Operate`.
         """
@@ -434,7 +437,8 @@ class Operations:
         texts: Texts | None,
         timeout_s: float,
     ) -> CleanMerge | Conflicts | Refused:
-        """Tries a merge. This is a read, so it takes no slot of the writes.
+        """Tries a merge without storing it, and returns whether it is clean or has conflicts. This
+        is a read, so it takes no slot of the writes.
 
         Raises:
             LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is

@@ -1,4 +1,4 @@
-"""What a write under a size limit or quota asks of maintenance. Must not know how packs merge."""
+"""Lets a write ask maintenance to merge packs, to free space under a size limit or quota."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class SpaceRequest(NamedTuple):
 
     @classmethod
     def of(cls, packs: Sequence[PackRow], cause: Cause, folder: str) -> SpaceRequest:
-        """Returns the request of a write that found these packs."""
+        """Returns a request that records how many bytes these packs count for now."""
         request = cls(cause, folder, 0)
         return request._replace(used_bytes=request.counted_bytes(packs))
 
@@ -40,6 +40,6 @@ class SpaceRequest(NamedTuple):
 
 
 def appended_bytes(packs: Sequence[PackRow]) -> int:
-    """Returns the size of the delta bases in those packs that were pushed and not yet merged."""
+    """Returns the size of the delta bases that were appended to complete these thin packs."""
     completed = (pack for pack in packs if pack.thin_object_count < pack.object_count)
     return sum(pack.pack_bytes - pack.thin_bytes for pack in completed)

@@ -1,12 +1,12 @@
-"""Creates a repository that takes several log entries, without showing a part of it at its path.
+"""Creates a large repository under a temporary path, so that nobody sees it half filled.
 
 It is filled in several transactions under a path of its own, `.importing/REQUEST-…`, and gets the
 wanted one with one entry of the directory once all is there. The last of the transactions has the
 request's own id: with the path that the repository has by then, that tells whether the request is
 done.
 
-Owns that path and what becomes of it: what fails for certain is deleted, and so is what an earlier
-attempt at the same request left when its node died. Must not know where the refs come from.
+The temporary repository is deleted after a certain failure. So is one that an earlier attempt of
+the same request left when its node died.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The gate that every transaction passes between its verification and its proposal.
+"""Runs the last checks of a transaction before its Raft proposal: rights, rules, callbacks and
+quotas.
 
 Invariant: a change is proposed only under the *terms* that it was checked against. Those are the
 caller's credential and role, the rules, the callbacks, the quotas, and whether LFS is in use.
@@ -93,7 +94,7 @@ class Terms:
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:
-        """Whether a rule, callback, quota or LFS check could refuse one of the changes."""
+        """Returns whether a rule, callback, quota or LFS check could refuse one of the changes."""
         if (self.uses_lfs or self.quotas) and any(change.new for change in changes):
             return True
         if any(rule.protects for rule in self.rules) and any(map(needs_name_check, changes)):
@@ -141,7 +142,8 @@ class Gate:
         self._rule_checker = rule_checker
 
     async def check(self, proposal: Proposal) -> Verdict:
-        """Checks a transaction. The caller must propose without waiting for anything else.
+        """Checks a transaction against its caller's rights, the rules, LFS, callbacks and quotas.
+        The caller must propose without waiting for anything else.
 
         Raises:
             RefsRefused: the proposal is atomic, and a ref of it was refused.
@@ -533,7 +535,7 @@ def _coming_head(
 
 
 def is_empty(view: RepositoryView | None) -> bool:
-    """Whether a repository has no refs, or does not exist."""
+    """Returns whether a repository has no refs, or does not exist."""
     return view is None or not view.refs
 
 

@@ -4,7 +4,7 @@ It builds the command, passes it through the gate, proposes it, and gives a reas
 ref. All attempts carry one request id, so the transaction is applied at most once.
 
 A prune may remove objects that the verification relied on. Apply then refuses the transaction, and
-a callback verifies it again. Must not know HTTP, gRPC or how a pack is verified.
+a callback verifies it again.
 """
 
 from __future__ import annotations
@@ -132,7 +132,8 @@ class Transactions:
     async def kept(
         self, path: str, view: RepositoryView | None, origin: Origin
     ) -> log_pb2.TransactionResult | None:
-        """Returns this request's stored result, if it was applied with `first_answer(path)`.
+        """Returns the stored result of an earlier attempt of this request at `path`; None if there
+        is none.
 
         `view` is the repository at the path. Take it before this call, so that a caller that finds
         no result can't be refused for the request's own effect.
@@ -459,7 +460,7 @@ class Transactions:
 def refusal_reasons(
     result: log_pb2.TransactionResult, changes: Sequence[RefChange], object_format: ObjectFormat
 ) -> dict[int, str]:
-    """Apply's refusals by position of the change, in the words that a git client is shown."""
+    """Returns git's message for each change that the state machine refused, by position."""
     results = enumerate(zip(changes, result.refs, strict=True))
     return {
         position: refusal_reason(change, ref, object_format)
@@ -469,7 +470,7 @@ def refusal_reasons(
 
 
 def refusal_reason(change: RefChange, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
-    """Why apply refused one change."""
+    """Returns git's message for one change that the state machine refused."""
     if ref.status == log_pb2.REF_STATUS_STALE:
         return stale_reason(change, ref.actual_old_oid or None, object_format)
     if ref.status == log_pb2.REF_STATUS_NAME_CONFLICT:
@@ -517,7 +518,7 @@ def _gone(target: Target) -> NotFound:
 
 
 def transaction_command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:
-    """The command for a proposal that has passed the gate."""
+    """Builds the Raft command for a transaction that has passed its last checks."""
     verified, refused = proposal.verified, verdict.refused
     command = proposal.origin.command()
     transaction = command.transaction

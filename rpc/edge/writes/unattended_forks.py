@@ -1,7 +1,6 @@
 """Finishes a fork whose client has left, so that the client's retry need not start over.
 
 Clients up to 0.12 cancel each attempt of a fork after 10 s, which a callback or a queue may exceed.
-Must not know how a fork is made.
 """
 
 from __future__ import annotations

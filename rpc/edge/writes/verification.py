@@ -1,7 +1,7 @@
 """Verifies the objects of a push in a worker process, so that a hostile pack cannot harm the edge.
 
 It builds the worker's job, and turns the result into the pack's record for the log. The checks
-themselves are in storage/verify/ingest.py. Must not know the wire protocol.
+themselves are in storage/verify/ingest.py.
 """
 
 from __future__ import annotations
@@ -86,7 +86,10 @@ class Target:
         return describe(states.layout(self.group), new_repository_id(), (), self.object_format)
 
     def fit(self, view: RepositoryView) -> RepositoryView:
-        """Returns a later view of the repository in this target's format. Raises OtherFormat."""
+        """Returns a newer view of the repository in this target's object format.
+
+        Raises OtherFormat.
+        """
         view = view.in_format(self.object_format)
         if view.object_format is not self.object_format:
             raise other_format(self.path, self.object_format)
@@ -112,8 +115,9 @@ class Verified:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FsckTerms:
-    """The fsck policy for objects whose repository is not at its final path yet, or that the
-    cluster has accepted before."""
+    """Overrides the fsck policy: names the path whose settings apply, and further errors to
+    allow.
+    """
 
     path: str  # whose entries of `[git.fsck]` apply
     allowed: Mapping[str, Severity] = dataclasses.field(default_factory=dict)  # despite those
@@ -151,7 +155,10 @@ class Verifier:
     async def ingest(
         self, job: Ingest, target: Target, on_progress: Callable[[str], None]
     ) -> Ingested:
-        """Runs the job. In a fork, the pack may not use objects that its refs never reached."""
+        """Verifies and indexes an uploaded pack in a worker.
+
+        In a fork, the pack may not use objects that its refs never reached.
+        """
         view = target.view
         if view is None or not view.row.forked_from:
             return await self._ingest(job, target, on_progress)
@@ -279,7 +286,8 @@ class Verification:
         )
 
     async def verify(self, target: Target) -> Verified:
-        """Verifies again, against what the target holds now; or for the first time without a pack.
+        """Checks that the target has all objects that the new refs need: after a prune, or for a
+        push without a pack.
 
         Raises:
             CorruptPack: an object is missing, or a branch would not point to a commit.
