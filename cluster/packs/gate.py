@@ -41,7 +41,7 @@ _SMALL_LFS_FETCHES_MAX = 64
 
 
 class UncheckedReplacement(PackNeed):
-    """A pack that replaces others and is on disk, but has not passed this node's check yet.
+    """A merged or pruned pack that is on disk, but that this node has not verified yet.
 
     If the check cannot run because one of the replaced packs is lost, `digest` identifies that lost
     pack. Otherwise `digest` is empty.
@@ -49,7 +49,7 @@ class UncheckedReplacement(PackNeed):
 
 
 def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
-    """The packs and LFS files that a command adds and does not bring along."""
+    """Returns the packs and LFS files that a command adds, except its inline packs."""
     match command.WhichOneof("kind"):
         case "add_lfs_files":
             added = command.add_lfs_files
@@ -77,19 +77,19 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
 
 
 def read_scope(command: log_pb2.Command) -> str:
-    """The repository whose readers must see the command; see `PackGate.scope`."""
+    """Returns the repository whose reads must wait for the command; see `PackGate.scope`."""
     if command_kind(command) in ("stored", "release", "cut_history", "empty_tombstones"):
         return ""  # they change how long and where data is kept, and no ref, object or setting
     return command_scope(command) or EVERY_SCOPE
 
 
 def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"") -> PackNeed:
-    """An LFS file as a pack without an index."""
+    """Describes an LFS file as a `PackNeed`: a pack without an index."""
     return PackNeed(repository_id, lfs_name(file.oid), b"", file.size, 0, request_id)
 
 
 def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
-    """The packs whose bytes are in the command."""
+    """Returns the packs whose bytes are inline in the command."""
     return [pack for pack in pushed_packs(command) if pack.encoding == log_pb2.PACK_ENCODING_INLINE]
 
 
@@ -149,6 +149,7 @@ class StagedPackGate:
         self._lost: set[tuple[int, bytes]] = set()  # packs that no node had when asked
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
+        """Returns the packs that must be fetched or verified before the entry may be appended."""
         # A command without packs is the common case in the directory; parsing costs about 5 us.
         command = decode_command(data)
         if level_of(command) > self._level:
@@ -173,18 +174,22 @@ class StagedPackGate:
         return [UncheckedReplacement(replacement.repository_id, lost, b"", 0, 0)]
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
+        """Returns whether no reachable node had any of these packs."""
         return all(self._is_lost(group, need.digest) for need in needs)
 
     def scope(self, data: bytes) -> str:
+        """Returns which reads must wait for the command; see `read_scope`."""
         return read_scope(decode_command(data))
 
     def may_use_reserve(self, data: bytes) -> bool:
+        """Returns whether the command is accepted even when disk space is low."""
         return may_use_reserve(decode_command(data))
 
     def _is_lost(self, group: int, digest: bytes) -> bool:
         return (group, digest) in self._lost and not self._held.has(group, digest)
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
+        """Starts fetching the packs in the background. Thread-safe."""
         self._loop.call_soon_threadsafe(self._start, group, list(needs), from_replica)
 
     def _start(self, group: int, needs: list[PackNeed], from_replica: str) -> None:
@@ -256,7 +261,7 @@ class StagedPackGate:
         self.packs_arrived(group)
 
     async def close(self) -> None:
-        """Cancels the fetches and checks under way; what they staged in part is swept."""
+        """Cancels the running fetches and checks; the sweep later deletes their partial files."""
         tasks = list(self._running.values())
         for task in tasks:
             task.cancel()

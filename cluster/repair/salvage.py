@@ -36,7 +36,7 @@ UNREADABLE = (sqlite3.DatabaseError, MemoryError)
 
 
 class Loss(NamedTuple):
-    """Keys between which a table's rows may be wrong or missing."""
+    """A key range of a table in which rows may be corrupt or missing."""
 
     table: str  # or ANY_TABLE
     first: Key = ()  # empty: from the table's start
@@ -51,6 +51,7 @@ class Loss(NamedTuple):
         return 100 * missing // self.expected_bytes if missing > 0 else 0
 
     def is_in(self, table: str) -> bool:
+        """Returns whether this damaged range may be in `table`."""
         return self.table in (table, ANY_TABLE)
 
     def touches(self, *prefix: str | bytes) -> bool:

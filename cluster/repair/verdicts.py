@@ -1,4 +1,7 @@
-"""Decides from the members' reports who is right, and who may repair. Pure functions.
+"""Decides from the members' checksum reports which states are correct, and which may serve as the
+source of a repair.
+
+Pure functions.
 
 No state is replaced from a worse one. Only a majority of independent witnesses condemns a state
 that passes its own checks, and only a confirmed state that nobody disputes is a source.
@@ -33,14 +36,14 @@ class Peer(NamedTuple):
         return self.status.node
 
     def state(self, group: int) -> core_pb2.CoreState:
-        """Returns its report on one state; an empty one from an older or a starting node."""
+        """Returns the peer's report on one group's state; empty for an older or a starting node."""
         reports = (state for state in self.status.condition.states if state.group == group)
         return next(reports, core_pb2.CoreState())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of comparing this replica's totals with those of its peers."""
+    """The result of comparing this replica's state checksums with those of its peers."""
 
     differing: list[str]  # the peers with another total at the newest common index
     uncompared: list[str]  # the peers without a common index
@@ -55,7 +58,10 @@ def is_majority(nodes: Iterable[str], voters: Collection[str]) -> bool:
 
 
 def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
-    """Compares the state on `node` with the others. `states` has those of all that answer."""
+    """Compares the checksums of the state on `node` with those of the other members.
+
+    `states` has those of all that answer.
+    """
     own = states[node]
     peers = _comparable_peers(node, states)
     agreeing, differing, uncompared = _match_totals(own.totals, peers)
@@ -146,7 +152,9 @@ def _majority_against(
 
 
 def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str]) -> list[Peer]:
-    """Returns the peers from which a state may be replaced, the most advanced first."""
+    """Returns the healthy peers whose snapshot may replace a damaged state, the most up-to-date
+    first.
+    """
     sound = [
         peer
         for peer in peers
@@ -156,8 +164,11 @@ def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str])
 
 
 def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
-    """Returns whether recurring damage may stop a node: all other voters are sound, serve, run the
-    same version, and form a majority. Otherwise the cause may be a bug, or the node is needed."""
+    """Returns whether a node with recurring damage may be stopped: all other voters are healthy,
+    serving, on the same version, and a majority.
+
+    Otherwise the cause may be a bug, or the node is needed.
+    """
     healthy = {
         peer.node
         for peer in peers
@@ -176,5 +187,7 @@ def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
 
 
 def is_sound(state: core_pb2.CoreState) -> bool:
-    """Returns whether a state is confirmed, and neither damaged nor disputed."""
+    """Returns whether a majority has confirmed a state's checksum, and it is neither damaged nor
+    differs from a peer's.
+    """
     return state.confirmed and not state.damage and not state.differs_from

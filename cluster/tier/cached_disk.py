@@ -1,4 +1,8 @@
-"""The parts that loading and eviction share: disk, leases and stores. For the core's event loop."""
+"""What loading from the tier and eviction share: the local disk, leases on files in use, and the
+object stores.
+
+For the core's event loop.
+"""
 
 from __future__ import annotations
 
@@ -67,8 +71,9 @@ class Stores(Protocol):
         """Creates a tier id in an empty store, and returns it. A retry returns the same id."""
 
     def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
-        """Uploads files to the tier and the archive (rules S2, S3), and returns the stored names.
-        Raises only if it could store none."""
+        """Uploads files to the tier and the archive (DESIGN.md, rules S2 and S3), and returns the
+        stored names. Raises only if it could store none.
+        """
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
         """Checks the tier's id and keys, and registers this cluster there (rule S4)."""
@@ -77,16 +82,23 @@ class Stores(Protocol):
         """Records the cluster's epoch and number of stored files in the tier (rule D5)."""
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
-        """Whether the tier has an unmarked copy; with `read`, also checks its bytes (rule E4)."""
+        """Returns whether the tier has a copy that is not marked as damaged or expired; with
+        `read`, also verifies its bytes (rule E4).
+        """
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        """Repairs the tier's copy from `paths`. Returns False if they have no sound copy either."""
+        """Repairs the tier's copy of a file by uploading it again from `paths`.
+
+        Returns False if they have no sound copy either.
+        """
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """Writes the checked file without a sync, and its derived files beside it."""
+        """Downloads and verifies a file from the tier, with its derived files such as the commit
+        graph; does not fsync.
+        """
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """Like `download`, but reads from the archive."""
+        """Downloads a file like `download`, but from the backup archive."""
 
 
 class Leases:
@@ -103,6 +115,7 @@ class Leases:
         self._tidied_at = 0.0
 
     def grant(self, units: Iterable[Unit], seconds: float, generation: int) -> None:
+        """Protects these repositories or LFS files from eviction for `seconds`."""
         now = time.monotonic()
         for unit in units:
             self._ends[unit] = max(now + seconds, self._ends.get(unit, (0.0, 0))[0]), generation
@@ -114,7 +127,8 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Records a use of the units, and returns those with no use in the last lease period.
+        """Records a use of these repositories or LFS files, and returns those that were not used in
+        the last lease period.
 
         The requests of one clone are one use, but a lease that never lapses is many.
         """
@@ -124,7 +138,8 @@ class Leases:
         return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
-        """Returns whether the unit has an unexpired lease from this generation of the state.
+        """Returns whether a repository or LFS file has an unexpired lease from this state
+        generation.
 
         An older lease does not count, because a snapshot can add packs that are evicted.
         """
@@ -132,16 +147,19 @@ class Leases:
         return end > time.monotonic() and granted_in == generation
 
     def is_used(self, unit: Unit) -> bool:
+        """Returns whether a repository or LFS file is pinned, or has an unexpired lease."""
         return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
 
     def end(self, unit: Unit, asked_at: float) -> None:
-        """Ends a lease, unless it was granted after `asked_at`: a new request relies on that."""
+        """Revokes a lease, unless it was granted after `asked_at`, because a newer request relies
+        on that one.
+        """
         if self._granted_at.get(unit, asked_at) <= asked_at:
             self._ends.pop(unit, None)
 
     @contextlib.contextmanager
     def pinned(self, units: Iterable[Unit]) -> Iterator[None]:
-        """Protects the units from eviction during the block."""
+        """Protects these repositories or LFS files from eviction during the `with` block."""
         pins = collections.Counter(units)
         self._pins.update(pins)
         try:
@@ -185,6 +203,7 @@ class CachedDisk:
 
     @property
     def generation(self) -> int:
+        """The generation of the group's active state file."""
         return self._disk.stores[self.group].generation
 
     def sync_state(self) -> None:
@@ -192,6 +211,7 @@ class CachedDisk:
         self._disk.stores[self.group].sync()
 
     async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
+        """Runs a query on the group's state, in a thread."""
         return await asyncio.to_thread(self.reader.read, function)
 
     def lacking_bytes(self) -> int:
@@ -202,13 +222,15 @@ class CachedDisk:
         return max(lacking, 1) if space.low() else lacking  # inodes may be short
 
     def lease_s(self) -> float:
+        """Returns the duration of a new lease, which is shorter while disk space is low."""
         return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
 
     def use_mark(self, unit: Unit) -> Path:
-        """The path whose time of modification is the unit's last use."""
+        """Returns the path whose mtime records the last use of a repository or LFS file."""
         return use_mark(self.layout, unit) if isinstance(unit, str) else self.layout.lfs_path(unit)
 
     def note_use(self, units: Iterable[Unit], unix_s: float) -> None:
+        """Sets the last-use time (an mtime) of these repositories or LFS files."""
         for unit in units:
             with contextlib.suppress(FileNotFoundError):  # a repository without packs has no folder
                 os.utime(self.use_mark(unit), (unix_s, unix_s))

@@ -1,4 +1,4 @@
-"""The tier's part of a core's status."""
+"""Collects the tier's counters and problems for this node's status."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ class TierState:
 
     @contextlib.contextmanager
     def noting_failure(self) -> Iterator[None]:
-        """Records a StoreFails in the block for health; the uploader may see it only in an hour."""
+        """Records a StoreFails from the `with` block for the health report, because the uploader
+        may not notice the failure for an hour.
+        """
         try:
             yield
         except StoreFails as failure:
@@ -40,6 +42,7 @@ class TierState:
         self._failure = None
 
     def report(self, report: archiver_pb2.TierReport) -> None:
+        """Stores the archiver's latest report on the tier."""
         self._status.report.CopyFrom(report)
         self._called_at = time.monotonic()
 
@@ -54,6 +57,7 @@ class TierState:
             del status.suspects[name]
 
     def describe(self) -> archiver_pb2.CoreTier:
+        """Builds the tier's part of this node's status."""
         metrics = self._metrics
         tier = archiver_pb2.CoreTier(
             silent_ms=int((time.monotonic() - self._called_at) * 1000),

@@ -1,4 +1,6 @@
-"""Stores the backlog in the background, in the archiver of the storage group's leader."""
+"""Uploads waiting files to the tier in the background, in the archiver of the storage group's
+leader.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +37,14 @@ class Uploader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a step on an empty backlog would change nothing."""
+        """Whether no upload is uncommitted, postponed or stuck."""
         return not (self._uncommitted or self._postponed or self.stuck)
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
-        """Stores one batch, and returns whether there was one. Raises StoreFails, CoreAway."""
+        """Uploads one batch to the tier, and returns whether there was one.
+
+        Raises StoreFails, CoreAway.
+        """
         node, group = self._node, self._layout.group
         self._propose_stored()
         batch = node.read(group, lambda state: self._batch(state, backlog_bytes_max))

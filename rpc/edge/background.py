@@ -1,8 +1,8 @@
 """The runner of the edge's background jobs.
 
 A part declares a `BackgroundJob`, and has no loop of its own. The runner repeats the job's step,
-backs off after a failure, logs each cause once, and stops the jobs in order. Must not know what a
-step does.
+backs off after a failure, logs each cause once, and stops the jobs in order. The caller of every
+step is the node itself.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from quorepo.rpc.edge.request.callers import as_node
 from quorepo.storage.errors import (
     FatalError,
     OutcomeUnknown,
@@ -52,7 +53,9 @@ class NeedsOperator(QuorepoError):
 
 
 class DeletionPaused(Rejected):
-    """Raised for a request that would delete by a retention while `is_deletion_paused`."""
+    """Raised for a request that would delete data whose retention has expired, while time-based
+    deletion is paused after a clock jump.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -99,7 +102,8 @@ class BackgroundJob:
 
     @contextlib.contextmanager
     def tolerating_waits(self) -> Iterator[None]:
-        """Logs and suppresses a fault of the cluster, as the runner would after a step.
+        """Logs and suppresses a temporary cluster error inside the `with` block, as the runner
+        would after a step.
 
         It serves a step that lasts for long, and would lose its progress by ending.
         """
@@ -158,7 +162,9 @@ async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:
-    """Waits for one interval, and then for as long as the number of changes is `idle_since`."""
+    """Sleeps for one interval, and then for further intervals until the change counter differs from
+    `idle_since`.
+    """
     await next_tick(interval_s)
     while changes is not None and changes.number == idle_since:
         await next_tick(interval_s)
@@ -189,7 +195,9 @@ class JobRunner:
             yield
 
     def begin_stop(self) -> None:
-        """Cancels the jobs that stop first. The end of `running` waits for them."""
+        """Begins the shutdown by cancelling the jobs that have `stops_first` set. The end of
+        `running` waits for them.
+        """
         for job in [job for job in self._tasks if job.stops_first]:
             self._tasks.pop(job).cancel()
 
@@ -205,7 +213,8 @@ class JobRunner:
         self.metrics.job_failures.labels(job.name)
         success = self.metrics.job_success.labels(job.name)
         success.set_function(lambda: time.time() if job.is_idle else job.succeeded_at)
-        self._tasks[job] = asyncio.create_task(self._repeat(job), name=job.name)
+        with as_node():
+            self._tasks[job] = asyncio.create_task(self._repeat(job), name=job.name)
         return self._tasks[job]
 
     async def _stop(self, job: BackgroundJob, task: asyncio.Task[None]) -> None:

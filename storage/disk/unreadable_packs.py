@@ -44,12 +44,14 @@ def take_unreadable(layout: GroupLayout) -> set[bytes]:
 
 
 def unmapped_marker(layout: GroupLayout, digest: bytes) -> Path:
-    """Returns the file that forbids mapping a pack, because reading it has killed a process."""
+    """Returns the path of the marker file that forbids mmap of a pack, because a read of its
+    mapping has killed a process.
+    """
     return layout.suspects / f"{digest.hex()}.unmapped"
 
 
 def expire_open_files(layout: GroupLayout) -> None:
-    """Makes all processes reopen their packs and derived files, and rebuild their cached answers.
+    """Makes all processes reopen their packs and derived files, and rebuild their cached responses.
 
     They compare the folder's timestamp (`pack_set.healed_ns`). Raises OSError.
     """

@@ -1,4 +1,5 @@
-"""The worker jobs that put pushes on top of a branch, each on the result of the push before it.
+"""The worker jobs that land pushes: they rebase or merge each push onto a branch, on top of the
+result of the previous one.
 
 A push is read with its own pack and the results before it, and gets a pack of only the objects that
 its result needs. So nothing of a refused push reaches another push, or the repository.
@@ -52,7 +53,7 @@ _ENCODING = re.compile(rb"^encoding (.*)$", re.MULTILINE)
 
 
 class Pushed(Struct):
-    """A verified push that waits to be put on top of a branch.
+    """A verified push that waits to be rebased or merged onto a branch.
 
     If `merges` is set, the push is merged into the branch instead of rebased onto it.
     """
@@ -63,7 +64,7 @@ class Pushed(Struct):
 
 
 class Landed(Struct, tag=True):
-    """The result of putting a push on top of a branch.
+    """The result of rebasing or merging a push onto a branch.
 
     The branch moves from `onto` to `tip`; the two are equal if the push brings nothing.
     """
@@ -188,6 +189,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
         return results
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.upload, index_in_progress(self.upload), self.folder]
 
 

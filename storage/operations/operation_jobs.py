@@ -48,8 +48,9 @@ _FSCK_WARNINGS_MAX = 5  # they are stored in the log
 
 
 class FileAction(Struct):
-    """One file change of a new commit: an `Action` whose content is a range (start, end) of the
-    commit's content."""
+    """One file change of a new commit, like `Action`, but with its content given as a byte range
+    (start, end) of the uploaded data.
+    """
 
     kind: str
     path: bytes
@@ -79,7 +80,7 @@ class CommitFiles(Struct, tag=True):
     own_urls: Sequence[str] = ()  # of the cluster, which `.lfsconfig` may name
 
     def read(self, action: int, offset: int, count: int) -> bytes:
-        """A part of an action's content. Blocks."""
+        """Reads `count` bytes at `offset` of a file action's content. Blocks."""
         start, end = self.actions[action].content or (0, 0)
         start, end = start + offset, min(end, start + offset + count)
         if self.content_file is None:
@@ -226,6 +227,7 @@ class Operate(Job[Made | Conflicts]):
         return Without(stored, Reached(own, stored, self.fork))
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.upload, index_in_progress(self.upload), self.folder]
 
 
@@ -264,6 +266,7 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
         return found
 
     def abandoned_files(self) -> list[Path]:
+        """Returns the files to delete if the job's worker is killed."""
         return [self.folder]
 
 
@@ -274,7 +277,8 @@ def make_small(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> Made:
-    """Makes a commit or tag in memory, as `Operate` would. Call it inside `read_budget.at_once`.
+    """Creates a small commit or tag in this process's memory, with the same result as the worker
+    job `Operate`. Call it inside `read_budget.at_once`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """

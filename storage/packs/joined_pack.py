@@ -2,7 +2,7 @@
 
 The entries are copied in runs and never parsed: a delta names its base by id or by distance, and
 both survive a move of the whole run (gitformat-pack(5)). As in a completed thin pack, all entries
-that clients sent come first, and the appended bases follow. Must not know where a pack comes from.
+that clients sent come first, and the appended bases follow.
 """
 
 from __future__ import annotations
@@ -29,12 +29,14 @@ class JoinedPack:
 
     @property
     def thin_object_count(self) -> int:
-        """The objects that clients sent."""
+        """The number of objects that clients sent, without the bases that were appended to complete
+        thin packs.
+        """
         return len(self._sent)
 
     @property
     def object_count(self) -> int:
-        """All objects."""
+        """The number of all objects, including appended bases."""
         return len(self._sent) + len(self._bases)
 
     def add(self, pack: bytes, index: bytes, thin_bytes: int) -> bool:

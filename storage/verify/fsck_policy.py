@@ -95,7 +95,7 @@ _IGNORED: Final[tuple[str, ...]] = (
     *("symrefTargetIsNotARef", "trailingRefContent", "badGpgsig", "badHeaderContinuation"),
 )
 
-# Flaws of form in old histories. None changes what a checkout writes or runs.
+# Harmless fsck errors in old histories. None changes what a checkout writes or runs.
 HARMLESS: Final[dict[str, Severity]] = dict.fromkeys(
     (
         *("badDate", "badDateOverflow", "badEmail", "badName", "badTimezone", "missingAuthor"),
@@ -115,7 +115,9 @@ _BY_LOWER: Final = {message_id.lower(): message_id for message_id in _DEFAULTS}
 
 
 def can_be_relaxed(message_id: str) -> bool:
-    """Whether objects with this flaw can be read all the same."""
+    """Returns whether this fsck error may be downgraded, because objects that have it are still
+    readable.
+    """
     return message_id not in _FATAL
 
 
@@ -151,9 +153,9 @@ class FsckPolicy:
         self._severities: dict[str, Severity] = {**_DEFAULTS, **self.overrides}
 
     def severity(self, message_id: str) -> Severity:
-        """What to do about a message with this id, spelled as git does."""
+        """Returns the severity of the fsck message with this id, which is spelled as in git."""
         return self._severities[message_id]
 
     def allowed(self) -> dict[str, Severity]:
-        """Returns the messages that are no errors, with their severities."""
+        """Returns the fsck messages that are not treated as errors, with their severities."""
         return {key: severity for key, severity in self._severities.items() if severity != "error"}

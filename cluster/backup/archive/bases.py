@@ -1,4 +1,5 @@
-"""Writes a base: the packs that the archive lacks, then state and catalog, then the record.
+"""Writes a state snapshot (a base) to the archive: first the missing packs, then state and catalog,
+then its metadata.
 
 A base counts only on objects that are listed and have no mark. So it also closes a gap in the log,
 and heals an archive that lost objects.
@@ -63,7 +64,7 @@ class WrittenBase(NamedTuple):
 
 
 class ArchiveListing:
-    """One listing of the archive, which shows the packs that a new base need not upload again."""
+    """One listing of the archive, to find the packs that a new snapshot need not upload."""
 
     def __init__(self, log: ArchivedLog) -> None:
         self._log = log
@@ -74,6 +75,7 @@ class ArchiveListing:
         self._segments: dict[int, set[int]] = {}
 
     def has(self, source: Source) -> bool:
+        """Returns whether the archive has the pack complete, and not marked as unreliable."""
         if not source.segment:
             blob = Blob.of_pack(source.pack)
             copy = blob.current_copy(self._marks)
@@ -94,7 +96,8 @@ def write_base(
     safeguards: archive_pb2.Safeguards | None = None,
     gap: tuple[str, int] = ("", 0),
 ) -> WrittenBase:
-    """Archives `state`, a copy of the group's state in a scratch folder of its own.
+    """Uploads a state snapshot (a base) with its packs; `state` is a copy in its own scratch
+    folder.
 
     The log must be archived, or skipped, up to the state's index. A
     merged pack with more than `parts_max` parts is uploaded itself. Evicted packs come from the

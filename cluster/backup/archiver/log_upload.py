@@ -1,4 +1,6 @@
-"""Uploads one group's log: purge notes, segments and receipts. Must not know bases."""
+"""Uploads one group's log to the archive: its segments, its purges, and records of the progress
+(receipts).
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,7 @@ class LogUpload:
         self._receipt_index = 0
 
     def step(self, applied_index: int, interval_s: float) -> None:
-        """Writes what is due, unless the last round began less than `interval_s` ago."""
+        """Uploads new entries or a progress record if due, at most once per `interval_s`."""
         now = time.monotonic()
         if now - self._round_at < 0.9 * interval_s:  # a tick may come a little early
             return
@@ -92,7 +94,7 @@ class LogUpload:
                 self.archive_up_to(0)
 
     def write_receipt(self, *, recheck: bool = True) -> None:
-        """Archives everything that was acknowledged before this call, and records that.
+        """Archives everything acknowledged before this call, and writes a receipt that says so.
 
         With `recheck` it also replaces the purge notes that the store has lost.
         """

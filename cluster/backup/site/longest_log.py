@@ -1,4 +1,5 @@
-"""Joins a survivor's state, the archive's log and the survivor's tail into one scratch state.
+"""Builds the most complete state for a takeover, from a survivor's state, the archived log, and the
+survivor's unapplied entries.
 
 The archive holds only committed entries, so it wins. The tail stays where it continues the archive,
 because it may have been acknowledged. A tail that contradicts a committed entry never was.
@@ -88,8 +89,11 @@ class LongestLog(ScratchState):
         super().close()
 
     def join(self) -> LogExtension:
-        """Applies all entries, or those before one of the tail that fails; see `failing`. Raises
-        Rejected if an archived entry fails."""
+        """Replays the archived log and then the survivor's remaining entries, stopping before one
+        of the latter that fails; see `failing`.
+
+        Raises Rejected if an archived entry fails.
+        """
         extension, log, start = LogExtension(self.position.group), self._log, self._agreed
         # Listed first: a receipt that the old site writes during the walk would look like a loss.
         receipts, bases = (log.receipts(start), log.bases()) if log else ([], [])
@@ -188,7 +192,10 @@ class LongestLog(ScratchState):
         self._agreed = max([self._agreed, *(one.index for one in same)])
 
     def gather_packs(self, held: set[bytes], folder: Path) -> set[bytes]:
-        """Writes the packs that are not `held` into `folder`. Returns those that are nowhere."""
+        """Collects the needed packs that are not `held` into `folder`.
+
+        Returns those that are nowhere.
+        """
         have = set(held)
         tail = (one for one in self._tail if not self.failing or one.index < self.failing.index)
         commands = (decode_command(one.data) for one in tail if one.kind == "command")

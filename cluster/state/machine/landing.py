@@ -1,4 +1,5 @@
-"""Stores a landing push's original commit ids, and its node's position in the branch's queue.
+"""Records landings (pushes that the server puts on top of a branch): their original commit ids, and
+the queue of nodes per branch.
 
 In a *landing*, the server rebases pushed commits onto a branch. `landed_commits` remembers for 90
 days what each commit became, so that a second push of it is recognized. `landing_turns` queues the
@@ -18,7 +19,7 @@ _EXTRA_DELETIONS_MAX = 8
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
-    """Applies a landing's bookkeeping: its node joins or leaves the branch's queue.
+    """Updates a branch's queue of nodes for a landing: a push that the server rebases onto it.
 
     If the branch has moved (`is_applied`), it also records which commit each pushed commit became.
     """
@@ -51,7 +52,7 @@ def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) 
 
 
 def drop(context: Context, repository_id: str) -> None:
-    """Forgets the landings of a repository that can no longer be undeleted."""
+    """Deletes the records of rebased pushes (landings) of a permanently deleted repository."""
     if has_format(context.connection, WORK_FORMAT):
         key = (repository_id,)
         context.connection.execute("DELETE FROM landed_commits WHERE repository_id = ?", key)

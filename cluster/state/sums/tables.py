@@ -1,4 +1,4 @@
-"""Describes the tables that have sums, and how their rows are hashed.
+"""Describes the tables that have checksums, and how their rows are hashed.
 
 A row is encoded as MessagePack, which keeps the types of its values. That is faster than SQLite's
 `quote`, which also ends a text at a NUL.
@@ -68,7 +68,7 @@ class Sum(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class SummedTable:
-    """A replicated table, or an index that is summed like one.
+    """Describes a table or index whose rows are covered by checksums.
 
     A migration may add columns to a table, so each format has its own description.
     """
@@ -80,12 +80,12 @@ class SummedTable:
 
     @functools.cached_property
     def source(self) -> str:
-        """The FROM clause that reads its own pages."""
+        """The SQL FROM clause that reads this table or index itself, and no other index."""
         return self.name if self.name == self.owner else f"{self.owner} INDEXED BY {self.name}"
 
     @functools.cached_property
     def lowest_key(self) -> Key:
-        """The key at which the first range starts."""
+        """The lowest possible key, at which the table's first checksummed range starts."""
         return tuple(_LOWEST[self.types[column]] for column in self.key)
 
     @functools.cached_property
@@ -95,7 +95,7 @@ class SummedTable:
 
     @functools.cached_property
     def text_columns(self) -> list[int]:
-        """The positions of the texts among the hashed values."""
+        """The positions of the TEXT columns among the hashed values."""
         return [number for number, kind in enumerate(self.types.values()) if kind == "TEXT"]
 
     @functools.cached_property
@@ -116,7 +116,10 @@ class SummedTable:
         return prefix + self.lowest_key[len(prefix) :]
 
     def values(self, row: str = "") -> list[str]:
-        """Returns the SQL for each hashed value. In a trigger, `row` is `NEW.` or `OLD.`."""
+        """Returns an SQL expression for each column that goes into a row's hash.
+
+        In a trigger, `row` is `NEW.` or `OLD.`.
+        """
         return [
             # Such a total of sizes may be a float, and versions of SQLite round sums differently.
             f"CAST({row}{column} AS INTEGER)" if kind == "ANY" else row + column
@@ -152,7 +155,7 @@ def table_in(connection: sqlite3.Connection, name: str) -> SummedTable:
 
 
 def tables_in(connection: sqlite3.Connection) -> list[SummedTable]:
-    """Returns the summed tables that a state's format has."""
+    """Returns the checksummed tables of a state's schema version."""
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema")}
     return [one for name, one in summed_tables(format_of(connection)).items() if name in names]
 

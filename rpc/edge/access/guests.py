@@ -1,8 +1,7 @@
 """Authenticates guests: callers whose token or SSH key only an HTTP callback knows.
 
-Owns which callbacks see a credential, and how long their answers count. A guest has no account, so
-no grant holds for it. Must not know the cluster's own credentials: `rpc/edge/access/logins.py`
-keeps those away from here.
+A guest has no account, so no grant holds for it. The cluster's own credentials never get here
+(`rpc/edge/access/logins.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import contextvars
 import copy
 import dataclasses
 from collections import OrderedDict
@@ -26,6 +24,7 @@ from quorepo.rpc.edge.access.signed_tokens import AccessClaims
 from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.callers import node_context
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
@@ -103,7 +102,8 @@ class Guests:
         self._known: OrderedDict[tuple[Callback, Credential, str], _Guest] = OrderedDict()
 
     async def identify(self, credential: Credential, path: str) -> Identity:
-        """Asks the callbacks that cover a normalized path, the narrowest first, until a yes.
+        """Authenticates a credential by the login callbacks of a normalized path, the narrowest
+        first.
 
         SSH shows a key before it names a path. All callbacks are asked then, since a public key is
         no secret, and a yes opens only the connection.
@@ -218,8 +218,8 @@ class _Guest:
         if not (found and found[0].authenticates):
             raise _unknown(self.credential)
         if self.is_over:
-            # Several requests share the query, so it runs in the context of none.
-            self._asking = contextvars.Context().run(
+            # Several requests share the query, so it runs as the node itself.
+            self._asking = node_context().run(
                 self._guests.tasks.spawn, self._ask(found[0]), "login"
             )
         return found[0]
@@ -248,7 +248,7 @@ class _Guest:
 
 
 def credential_of(identity: Identity) -> Credential | None:
-    """The credential that a guest presented; None for any other caller."""
+    """Returns the credential that a guest presented; None for any other caller."""
     return identity.revalidator.credential if isinstance(identity.revalidator, _Guest) else None
 
 

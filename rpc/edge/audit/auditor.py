@@ -1,6 +1,6 @@
 """Records requests in this node's audit trail, and decides what counts as a read or a refusal.
 
-It never sees a credential, a push option or a URL. Must not know any protocol.
+It never sees a credential, a push option or a URL.
 """
 
 from __future__ import annotations
@@ -87,15 +87,17 @@ class AuditedRequest(RequestContext):
         if self.is_change and self.has_proposed and isinstance(exception[0], DamagedState):
             raise after_proposal(exception[0]) from exception[0]
 
-    def about_to_propose(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
-        """Also puts the id of the caller's token into the command, for the history."""
+    def authorize_proposal(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
+        """Extends the base method: adds the id of the caller's token to the command, so that the
+        history records it.
+        """
         identity = self.identity
         # A change of the members has no level, must not get one, and is not in the history.
         names_token = identity.token_id and command.actor == identity.user and command.level
         if names_token and self._auditor.directory.level >= TOKEN_ID_LEVEL:
             command.token_id = bytes.fromhex(identity.token_id)
             command.level = max(command.level, TOKEN_ID_LEVEL)
-        RequestContext.about_to_propose(self, command, request_digest)
+        RequestContext.authorize_proposal(self, command, request_digest)
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""

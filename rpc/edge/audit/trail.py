@@ -1,6 +1,6 @@
 """This node's audit trail of reads and refusals: counted in memory, and written by a thread.
 
-A request never waits for the disk, and never fails because of it. Must not know any protocol.
+A request never waits for the disk, and never fails because of it.
 """
 
 from __future__ import annotations
@@ -80,7 +80,9 @@ class Tally:
         return batch
 
     def lost(self, batch: _Batch) -> None:
-        """Records, at the start of the next batch, how many requests an unwritten batch had."""
+        """Adds an entry, at the start of the next batch, that records how many requests were lost
+        with a batch that could not be written.
+        """
         times, counts = zip(*batch.values(), strict=True)
         gap = Entry(action=_LEFT_OUT, detail="the node could not write its files")
         self._batch = {gap: [times[0], sum(counts)], **self._batch}
@@ -112,7 +114,9 @@ class Trail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Gives `forward` each request with its tally's name, because only the edge writes."""
+        """Forwards each counted request, with its counter's name, to `forward`; front processes do
+        this because only the edge writes the audit files.
+        """
         for name, tally in self.tallies.items():
             tally.forward = functools.partial(forward, name)
 

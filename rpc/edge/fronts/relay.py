@@ -39,7 +39,9 @@ _NOT_FROM_1_0 = _OF_ONE_HOP | {b"expect", b"accept-encoding"}
 
 
 class Peer(msgspec.Struct):
-    """A client's connection, under the names that the edge gives to `get_extra_info`."""
+    """The addresses and TLS details of a relayed client's connection, named as in asyncio's
+    `get_extra_info`.
+    """
 
     peername: Any
     sockname: Any
@@ -65,7 +67,9 @@ class _PeerTransport:
 
 
 class RelayedConnection(asyncio.Protocol):
-    """Reads the `Peer` in the edge, and leaves the rest to the HTTP server's protocol."""
+    """Reads the client's connection details (`Peer`) at the start of a relayed connection, and
+    passes the rest to the edge's HTTP server.
+    """
 
     def __init__(self, http: Callable[[], asyncio.Protocol]) -> None:
         self._http, self._received = http, b""
@@ -91,8 +95,10 @@ class Relay:
         self._upstreams: dict[object, _Upstream] = {}  # by the task of the client's connection
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        """Returns the edge's answer. Without a whole one it breaks the client's connection,
-        because any status would claim to know what became of a write."""
+        """Forwards a request to the edge, and returns its response. If that is incomplete, it
+        breaks the client's connection, because any status would claim to know what became of a
+        write.
+        """
         if (upstream := self._upstreams.get(request.task)) is None:
             upstream = self._upstreams[request.task] = _Upstream(self._path)
             request.task.add_done_callback(lambda task: self._upstreams.pop(task).close())

@@ -16,7 +16,8 @@ _HARMLESS_TO_READS = {*MINOR, *TRANSIENT, Sign.DISK_STALLED, Sign.DISK_LOW, Sign
 
 @dataclasses.dataclass(slots=True)
 class SlowService:
-    """What a node knows about its reads, and about the other members, while it is slow.
+    """Decides whether this node stays in the load balancer while it is slow, from its own reads and
+    the other members' health.
 
     Not all slow nodes can leave the balancer. A node leaves only if another one was better at a
     health check, and that one has then forgotten any earlier check that made it leave.
@@ -31,7 +32,8 @@ class SlowService:
         self.is_outdone = False
 
     def stays(self, status: core_pb2.CoreStatus, *, has_caught_up: bool) -> bool:
-        """Whether a node that does not serve quickly passes the probe `best`.
+        """Returns whether a slow node still passes the readiness probe `best`, and so stays in the
+        load balancer.
 
         It must have caught up since its start, because a rolling restart waits for this probe.
         """

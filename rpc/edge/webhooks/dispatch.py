@@ -1,6 +1,7 @@
-"""Runs the deliveries and saves their progress, while this node leads the directory.
+"""Sends webhook deliveries and saves their progress, while this node leads the directory's Raft
+group.
 
-Must not know what a request looks like. See rpc/edge/webhooks/DESIGN.md.
+See rpc/edge/webhooks/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ _MAY_STOP, _MAY_START = ("token remove", "key remove"), ("token add", "key add",
 
 
 class Dispatch:
-    """Runs the `Routing` of events to outboxes, and replicates their states and cursors.
+    """Routes events to each webhook's queue (`Routing`), and replicates the queues' states and
+    cursors.
 
     Only the leader of the directory's Raft group does this.
     """
@@ -98,7 +100,9 @@ class Dispatch:
         metrics.webhooks_paused.set_function(lambda: bool(self._lease and not self._lease.is_held))
 
     def job(self) -> BackgroundJob:
-        """Returns the job. In a new term, or after a failure, it begins at the saved cursors."""
+        """Returns the background job that delivers webhooks. In a new term, or after a failure, it
+        begins at the saved cursors.
+        """
 
         async def step() -> object:
             if not await self._has_webhooks():

@@ -9,11 +9,14 @@ _LEASE_S = 1.5
 
 
 class LeaseExpired(Exception):
-    """Raised instead of sending a request. The delivery waits, and has not failed."""
+    """Raised instead of sending a webhook request when this node's lease on sending has expired.
+    The delivery waits, and has not failed.
+    """
 
 
 class Lease:
-    """Pauses the deliveries of a leader that may be cut off. Lives in the edge's event loop.
+    """A short lease on sending webhooks, which pauses the deliveries of a leader that may be
+    partitioned. Lives in the edge's event loop.
 
     It expires by itself, so deliveries also pause if whatever renews it hangs.
     """

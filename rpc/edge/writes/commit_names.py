@@ -1,4 +1,4 @@
-"""Refuses, or warns of, the branches and tags that are named after another commit."""
+"""Refuses, or warns of, a branch or tag whose name is the id of a different commit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.request_context import RequestContext, current_request
+from quorepo.rpc.edge.request.request_context import (
+    RequestContext,
+    required_request,
+)
 from quorepo.rpc.edge.writes.portable_names import PortableNames
 from quorepo.rpc.edge.writes.verification import Target
 from quorepo.storage.disk.layout import new_repository_id
@@ -38,7 +41,7 @@ _SCANNED_AT_ONCE_MAX = 200  # refs, on the event loop
 
 @dataclasses.dataclass(eq=False, repr=False)
 class CommitNames:
-    """Compares the names of refs with the commits that a caller may read."""
+    """Finds the refs whose name is the id of a different commit that the caller may read."""
 
     portable_names: PortableNames
     reads: Reads
@@ -55,8 +58,11 @@ class CommitNames:
         packs: Sequence[log_pb2.PackAddition],
         rules: Sequence[RefRule],
     ) -> dict[bytes, str]:
-        """Refuses the changes that would make a ref misnamed, if one of `rules` protects any ref.
-        Warns the caller of the other misnamed refs. Raises what workers raise."""
+        """Refuses the refs that would be named like another commit's id, if one of `rules` protects
+        any ref.
+
+        Warns the caller of the other misnamed refs. Raises what workers raise.
+        """
         new = [(change.name, change.new) for change in changes if change.new]
         if not (found := await self._find(ctx, target, new, packs)):
             return {}
@@ -75,10 +81,12 @@ class CommitNames:
         return refused
 
     async def warn_of_stored(self, path: str, repository_id: str) -> None:
-        """Warns the caller of a repository's misnamed and unportable refs. A failure becomes a
-        warning too, because the caller's change is done."""
-        ctx = current_request()
-        assert ctx is not None, "every protocol serves its requests inside a context"
+        """Warns the caller of stored refs that are named like a commit id, or that fail on macOS or
+        Windows.
+
+        A failure becomes a warning too, because the caller's change is done.
+        """
+        ctx = required_request()
         await self.portable_names.warn_of_all(ctx, repository_id)
         try:
             states = self.reads.states

@@ -1,4 +1,5 @@
-"""The negotiation of a fetch: which haves are common, whether they suffice, where history is cut.
+"""Negotiates a fetch: finds which haves are common, whether they suffice, and where a shallow
+history ends.
 
 Reads objects, writes nothing, knows no wire format. The wants are checked against the visible
 tips here, so nothing may be sent for a request that did not pass through `negotiate`.
@@ -76,7 +77,8 @@ def negotiate(
 def negotiate_at_once(
     objects: PackSet, request: FetchRequest, tips: Sequence[bytes]
 ) -> Negotiation | None:
-    """Returns the result of `negotiate` if it takes only a few steps; else None.
+    """Negotiates a simple fetch without a worker; returns None if that would take more than a few
+    steps.
 
     This covers most clones, and clients that sent `done`. All wants must be `tips` or just behind
     them, and the client must not be shallow, though it may ask for depth 1.

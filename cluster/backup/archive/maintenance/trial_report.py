@@ -31,6 +31,7 @@ class Finding:
 
     @property
     def moments(self) -> str:
+        """A description of the period that may not be restorable."""
         if self.from_ms is None:
             return "no moment is lost"
         first = time_text(self.from_ms) if self.from_ms else "its beginning"
@@ -59,6 +60,7 @@ class Report:
         return not any(finding.fails for finding in self.findings)
 
     def document(self) -> dict[str, Any]:
+        """Returns the report as a JSON-compatible dict."""
         return {
             "passed": self.passed,
             "present_is_sound": self.present_is_sound,
@@ -80,7 +82,9 @@ class Report:
 
 
 def record_report(archive: Archive, report: Report) -> None:
-    """Marks the damaged objects, so that the next base does without them, and stores the report."""
+    """Marks the damaged objects, so that the next snapshot does not rely on them, and stores the
+    report.
+    """
     for name in sorted(report.damaged):
         archive.mark(name, "damaged")
     document = report.document()
@@ -90,7 +94,9 @@ def record_report(archive: Archive, report: Report) -> None:
 
 
 def verification_times(archive: Archive) -> list[tuple[int, str]]:
-    """The Unix time in ms and the name of each record, oldest first."""
+    """Returns the Unix time in ms and the object name of each stored verification report, oldest
+    first.
+    """
     names = (_NAME.fullmatch(one.name) for one in archive.bucket.listing(VERIFICATIONS))
     return sorted((int(name[1]), name[0]) for name in names if name)
 

@@ -68,7 +68,9 @@ def refs_message(rows: Iterable[_Row]) -> ref_pb2.ListRefsResponse:
 
 
 def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"") -> Page:
-    """Returns the first `size` of the remaining refs, or fewer if they do not fit in a message."""
+    """Builds a page from the first `size` of the remaining refs, or fewer if they do not fit in a
+    message.
+    """
     refs = refs_message(row for _, row in left[:size]).refs
     count = fitting(refs)
     last_key = left[count - 1][0] if len(left) > count else b""
@@ -78,7 +80,9 @@ def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"
 def page_by_name(
     view: RepositoryView, request: ref_pb2.ListRefsRequest, after: bytes, size: int
 ) -> Page:
-    """Joins a page from cached encodings of blocks, so Python does no work per ref."""
+    """Builds a page of refs sorted by name from cached protobuf encodings of whole blocks, so that
+    Python does no work per ref.
+    """
     table = view.refs_view().table.page(request.prefix, after, size + 1, request.descending)
     encoded = b"".join(map(_encoded_refs, table.blocks))
     response = ref_pb2.ListRefsResponse.FromString(encoded)
@@ -114,7 +118,8 @@ def left_by_date(
     descending: bool,
     count: int,
 ) -> tuple[list[tuple[bytes, _Row]], bytes]:
-    """Returns `count` refs that follow `after` by date, and the `revisions` of the next page.
+    """Returns the next `count` refs after `after` in a listing by date, and the `revisions` to
+    store in the next page's token.
 
     Refs that did not change since the first page come first, because their order is stable.
     Changed refs follow by name, because earlier pages may have skipped them. So the list omits no
