@@ -127,7 +127,7 @@ class Chain:
         return any(one in self._known.of_others for one in [self._leaf, *issuers])
 
     @property
-    def has_loose_end(self) -> bool:
+    def lacks_known_root(self) -> bool:
         """Whether the chain reaches neither a root nor any CA that the node knows."""
         return self._root is None and not self.has_known_ca
 

@@ -89,7 +89,7 @@ class CertificateChoice:
             found.defects += chain.defects(earlier)
             found.defects += key_defects(leaf, is_grpc=self.is_grpc)
             found.defects += self._mismatches(leaf, chain, has_defects=bool(found.defects))
-            if self.known.has_listener_ca and chain.has_loose_end and not found.evident:
+            if self.known.has_listener_ca and chain.lacks_known_root and not found.evident:
                 found.misses_ca_file = _ca_file_mismatch(chain)
 
             if self._baseline and not found.evident:

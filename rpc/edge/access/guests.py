@@ -51,7 +51,7 @@ class Credential:
         return cls(key=f"{kind} {base64.b64encode(key).decode()}")
 
 
-class NobodyToAsk(Unauthenticated):
+class NoLoginCallback(Unauthenticated):
     """Raised when a credential is unknown, and no login callback covers the requested path."""
 
 
@@ -152,7 +152,7 @@ class Guests:
                 errors.append(error)
             except Unavailable as error:
                 errors.insert(0, error)
-        raise errors[0] if errors else NobodyToAsk(_unknown(credential).message)
+        raise errors[0] if errors else NoLoginCallback(_unknown(credential).message)
 
     def _guest(self, callback: Callback, credential: Credential, path: str) -> _Guest:
         known, key = self._known, (callback, credential, path)

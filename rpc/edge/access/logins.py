@@ -23,7 +23,7 @@ from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
 from quorepo.rpc.edge.access.credential_expiry import expires_soon, expiry_warning
 from quorepo.rpc.edge.access.former_paths import served_at
 from quorepo.rpc.edge.access.grants import is_public
-from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
+from quorepo.rpc.edge.access.guests import Credential, NoLoginCallback
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
 from quorepo.rpc.edge.access.mirror_records import (
     NOT_FOLLOWED,
@@ -181,7 +181,7 @@ class Logins:
             return ANONYMOUS
         try:
             return await self.by_header(authorization, repository)
-        except NobodyToAsk:  # a guest must not be worse off for showing its token
+        except NoLoginCallback:  # a guest must not be worse off for showing its token
             directory, path = self._directory, path_of(repository)
             if not is_public(directory, served_at(directory, path) or directory.resource(path)):
                 raise

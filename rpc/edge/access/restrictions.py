@@ -122,12 +122,12 @@ class Restrictions:
             return None
         lookup = partial(lookups.last_undeletable, path=path)
         released = self.directory.rows(lookups.last_released, path)
-        deleted = await self.states.quickly(GROUP_STORAGE, lookup)
+        deleted = await self.states.lookup(GROUP_STORAGE, lookup)
         if released and released != deleted:  # this node may not have the deletion yet
             await self.states.confirm()
-            deleted = await self.states.quickly(GROUP_STORAGE, lookup)
+            deleted = await self.states.lookup(GROUP_STORAGE, lookup)
             is_retained = partial(lookups.is_retained, repository_id=released[0])
-            if not deleted and await self.states.quickly(GROUP_STORAGE, is_retained):
+            if not deleted and await self.states.lookup(GROUP_STORAGE, is_retained):
                 deleted = released  # it was deleted after a move, or undeleted elsewhere
         if not deleted:
             return None
@@ -207,7 +207,7 @@ class Restrictions:
         undeleted_by = 0
         for tombstone in self.directory.rows(lookups.last_undeletion, key):
             lookup = partial(lookups.was_undeleted, repository_id=key, tombstone=tombstone)
-            if await self.states.quickly(GROUP_STORAGE, lookup):
+            if await self.states.lookup(GROUP_STORAGE, lookup):
                 undeleted_by = tombstone
         return await self.directory.many_rows(lookups.last_grants, key, undeleted_by)
 
@@ -252,7 +252,7 @@ class Restrictions:
         for gain in found:
             if gain.subject == ANYONE:
                 where = f"{what} below {gain.new_scope!r}"
-                self.guard.require_no_more_public(identity, gain.old, gain.new, where)
+                self.guard.require_may_publish(identity, gain.old, gain.new, where)
 
     def _check_creator(self, identity: Identity, transfer: Transfer) -> None:
         """Raises PermissionDenied if the kept grants would lock the caller out of its copy."""

@@ -101,7 +101,7 @@ class Retries:
         with contextlib.suppress(InvalidArgument), skipped_if_unavailable():
             if made_ms := made_at_ms(parse_request_id(request_id).bytes):
                 query = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
-                is_earlier = await states.quickly(GROUP_STORAGE, query)
+                is_earlier = await states.lookup(GROUP_STORAGE, query)
         if is_earlier:
             await states.confirm()
             if not await self._applied(identity, request_id):

@@ -201,7 +201,7 @@ class EventStream:
 
         if rows and needs_paths():
             await self._reads.states.confirm()  # renames, paths and grants must be as new
-        found = self._reads.states.right_now(GROUP_DIRECTORY, self._renames)
+        found = self._reads.states.lookup_nowait(GROUP_DIRECTORY, self._renames)
         if found is None:
             found = await self._in_thread(lambda: self._directory.read(self._renames))
         assert found is not None
@@ -261,7 +261,7 @@ class EventStream:
 
     async def _look_up[T](self, function: Callable[[Connection, Connection], T]) -> T:
         """Like `read`, for a few rows by key: a thread would cost more than the lookup."""
-        ask = self._reads.states.right_now
+        ask = self._reads.states.lookup_nowait
         found = ask(GROUP_STORAGE, lambda s: ask(GROUP_DIRECTORY, partial(function, s)))
         return await self.read(function) if found is None else found
 

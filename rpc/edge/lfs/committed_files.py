@@ -74,7 +74,7 @@ class CommittedFiles:
         if view.foreign is None:
             return
         own, source, _ = view.foreign
-        if not await self.states.quickly(
+        if not await self.states.lookup(
             source.group, lambda state: uses_lfs(state, source.repository_id)
         ):
             return

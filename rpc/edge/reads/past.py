@@ -82,7 +82,7 @@ class Past:
     async def _then(self, present: RepositoryView, moment: Moment) -> Then:
         """Returns the repository as of a moment. It is cached, since pushes change no past."""
         row = present.row
-        rewinds = (await self._reads.states.quickly(present.group, last_rewind)).number
+        rewinds = (await self._reads.states.lookup(present.group, last_rewind)).number
         key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, rewinds, moment)
         if (known := self._cached.get(key)) is not None:
 
@@ -90,7 +90,7 @@ class Past:
                 cut = repository_cut(state, row.repository_id)
                 return cut is None or cut.counter <= known.row.counter
 
-            if await self._reads.states.quickly(present.group, is_kept):
+            if await self._reads.states.lookup(present.group, is_kept):
                 return known
         find = partial(self._find, present, moment)
         run = self._finding.run

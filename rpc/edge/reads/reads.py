@@ -246,7 +246,7 @@ class Reads:
         while (view := await self._find_here(path)) and not view.fits_path:
             if (renamed_at := self._nonblocking.renamed_at(path, view.repository_id)) is None:
                 renamed = functools.partial(counter_at_rename, repository_id=view.repository_id)
-                renamed_at = await self.states.quickly(GROUP_DIRECTORY, renamed)
+                renamed_at = await self.states.lookup(GROUP_DIRECTORY, renamed)
             # After catching up it fits in any case: a recovery may have lost those pushes.
             view.fits_path = view.row.counter >= renamed_at or view.repository_id == caught_up
             if view.fits_path:
@@ -336,7 +336,7 @@ class Reads:
             return None
         authorize_repository(path, found.row.repository_id, found.row.counter)
         if view.is_current(path, found.row, self._hidden):
-            view.let_healed_packs_close()
+            view.close_packs_if_repaired()
             return view
         revisions = found.row.counter - view.row.counter
         if revisions > _RENEWED_AT_ONCE_MAX or len(view.pack_rows) > _PACKS_AT_ONCE_MAX:
@@ -418,7 +418,7 @@ class Reads:
                     f"repository path {path!r} has {problem}", next_step="type the path without it"
                 )
 
-    async def named_alike(self, path: str) -> list[str]:
+    async def case_variants(self, path: str) -> list[str]:
         """Returns the paths of other repositories that differ from this one in case alone, as far
         as this node knows.
         """
@@ -445,12 +445,12 @@ class Reads:
             return None
         cached = self._views.get(row.repository_id)
         if cached is not None and cached.is_current(path_row.path, row, self._hidden):
-            cached.let_healed_packs_close()
+            cached.close_packs_if_repaired()
             return cached
         tables = self._tables[path_row.group]
         known, packs = (None, None) if cached is None else (cached.stored, cached.known_packs)
         found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable] | None
-        found = tables.brought_up_to_date(row.repository_id, known, packs)
+        found = tables.updated_table(row.repository_id, known, packs)
         if found is None:
             found = reader.snapshot_within(row.repository_id, _SHORT_REFS_MAX, packs)
         if found is None:

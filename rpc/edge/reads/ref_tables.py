@@ -93,7 +93,7 @@ class RefTables:
         self._pack_cache = pack_cache
         self._peeled = peeled
 
-    def brought_up_to_date(
+    def updated_table(
         self, repository_id: str, known: StoredTable | None, known_packs: KnownPacks | None
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
         """Returns the current row, packs and ref table, by patching `known` or the saved table.

@@ -221,16 +221,16 @@ class RepositoryView:
         held = self._packs or self._packs_before
         return [] if held is None else held.counted_parts()
 
-    def let_packs_close(self) -> None:
+    def close_packs(self) -> None:
         """Releases the open packs; the next reader opens them again."""
         self._packs = self._packs_before = None
         self.is_being_opened = False
 
-    def let_healed_packs_close(self) -> None:
+    def close_packs_if_repaired(self) -> None:
         """Releases the packs if a damaged pack was replaced since they were opened. Running reads
         keep their packs."""
         if self._packs is not None and self._packs_healed_ns != healed_ns(self.layout):
-            self.let_packs_close()
+            self.close_packs()
 
     def describe(self) -> PackSetDescription:
         """Returns the description with which a worker process opens this view's packs."""

@@ -167,12 +167,12 @@ class States:
         """Calls `function` with one Raft group's SQLite connection, in a reader thread."""
         return await self.in_thread(lambda: self.readers[group].read(function))
 
-    async def quickly[T](self, group: int, query: Callable[[Connection], T]) -> T:
+    async def lookup[T](self, group: int, query: Callable[[Connection], T]) -> T:
         """Runs a lookup of a few rows by key in a group's state; in a thread only if it must."""
-        answer = self.right_now(group, query)
+        answer = self.lookup_nowait(group, query)
         return await self.in_group(group, query) if answer is None else answer
 
-    def right_now[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
+    def lookup_nowait[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs a lookup in a group's state without blocking; None if it would have to wait."""
         return self.nonblocking.ask(group, query)
 

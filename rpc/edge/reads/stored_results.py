@@ -37,7 +37,7 @@ class StoredResults:
         Raises Rejected if the id was used for a different request.
         """
         key, reader = (step.request_id, repository_id), self._states.reader(group)
-        found = self._states.right_now(group, lambda state: [result_in(state, *key)])
+        found = self._states.lookup_nowait(group, lambda state: [result_in(state, *key)])
         [result] = found or [await self._states.in_thread(lambda: reader.result_of(*key))]
         if result is None or step.ctx is None:
             return result

@@ -110,7 +110,7 @@ class ViewCache:
 
     def _close(self, repository_id: str) -> None:
         self._open_packs -= self._open.pop(repository_id)
-        self._views[repository_id].let_packs_close()
+        self._views[repository_id].close_packs()
 
 
 def _cost(view: RepositoryView) -> int:

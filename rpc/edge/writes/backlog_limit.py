@@ -34,7 +34,7 @@ class BacklogLimit:
             tier = tier_of(state)
             return tier is not None and tier.new_bytes > limit
 
-        if (answer := self._reads.states.right_now(GROUP_STORAGE, is_exceeded)) is not None:
+        if (answer := self._reads.states.lookup_nowait(GROUP_STORAGE, is_exceeded)) is not None:
             self._is_exceeded = answer
         if self._is_exceeded:
             raise refusal(

@@ -90,8 +90,10 @@ class CommitNames:
         await self.portable_names.warn_of_all(ctx, repository_id)
         try:
             states = self.reads.states
-            is_small = states.right_now(GROUP_STORAGE, lambda c: _has_few_refs(c, repository_id))
-            read = states.quickly if is_small else states.in_group
+            is_small = states.lookup_nowait(
+                GROUP_STORAGE, lambda c: _has_few_refs(c, repository_id)
+            )
+            read = states.lookup if is_small else states.in_group
             refs = await read(GROUP_STORAGE, lambda state: _named_like_ids(state, repository_id))
             view = await self.reads.find(path, consistency="local") if refs else None
             if view and view.repository_id == repository_id:

@@ -102,7 +102,7 @@ class LfsChecker:
 
     async def concerns(self, reservation: Reservation) -> bool:
         """Returns whether a push needs LFS checks: the repository has locks, or ever had files."""
-        return await self.states.quickly(
+        return await self.states.lookup(
             reservation.group, lambda db: uses_lfs(db, reservation.repository_id)
         )
 

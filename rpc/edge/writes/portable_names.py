@@ -56,7 +56,7 @@ class PortableNames:
         check = partial(self._of_new, reservation.repository_id, names)
         warning = None
         if len(names) <= _NEW_AT_ONCE_MAX:
-            warning = self.states.right_now(GROUP_STORAGE, partial(check, _STEPS_AT_ONCE_MAX))
+            warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STEPS_AT_ONCE_MAX))
         if warning is None:
             warning = await self._in_thread(partial(check, STEPS_MAX))
 
@@ -73,7 +73,7 @@ class PortableNames:
             names = _stored_names(state, repository_id, limit)
             return None if len(names) == limit else unportable_warning(self._fetched(names))
 
-        warning = self.states.right_now(GROUP_STORAGE, partial(check, _STORED_AT_ONCE_MAX))
+        warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STORED_AT_ONCE_MAX))
         if warning is None:
             warning = await self._in_thread(partial(check, None))
         if warning:

@@ -114,6 +114,6 @@ class RepositoryExpiries:
 
     async def times_ms(self, repository_ids: Sequence[str]) -> dict[str, int]:
         """Returns the expiries of those repositories that have one, in log time."""
-        read = self.states.quickly if len(repository_ids) == 1 else self.states.in_group
+        read = self.states.lookup if len(repository_ids) == 1 else self.states.in_group
         rows = await read(GROUP_STORAGE, lambda c: expiries_of(c, repository_ids))
         return {key: row.end_ms for key, row in rows.items()}

@@ -115,7 +115,7 @@ class _World:
                     return await self._make(kind, subject, detail, made)
                 case "undelete":
                     place = Reservation(detail, subject, 1)
-                    await self._reservations.take_back(place, self._origin())
+                    await self._reservations.undelete(place, self._origin())
                     return ""
             place, counter = await self._find(subject)
             if kind == "read":

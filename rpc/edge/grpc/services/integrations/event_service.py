@@ -133,7 +133,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         """Returns the path of a resumed watch's repository, if the caller may read it there."""
         asked, key = normalize_path(request.repository), request.repository_id
         states = self._reads.states
-        for path in await states.quickly(GROUP_DIRECTORY, lambda state: paths_of(state, key)):
+        for path in await states.lookup(GROUP_DIRECTORY, lambda state: paths_of(state, key)):
             if self._guard.may(caller(), "read", Resource(path, key)):
                 return path
         raise RepositoryNotFound(asked)

@@ -115,7 +115,7 @@ class FolderReviews:
         for gain in gains(first, second):
             if gain.subject == ANYONE:
                 what = f"move {folders.source!r} below {gain.new_scope!r}"
-                self.guard.require_no_more_public(identity, gain.old, gain.new, what)
+                self.guard.require_may_publish(identity, gain.old, gain.new, what)
             review.weaker.append(f"{gain.subject} gains the role {gain.new}")
         review.notes += [f"{one.subject} loses the role {one.new}" for one in gains(second, first)]
 

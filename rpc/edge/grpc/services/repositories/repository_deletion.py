@@ -187,7 +187,7 @@ class DeletionCalls:
         if not request.keep_expiry:
             warnings = await self._expiries.check_move(wanted, source.path, path, is_deleted=True)
 
-        result = await self._repositories.reservations.take_back(
+        result = await self._repositories.reservations.undelete(
             reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
         answer = self._undeleted(transfer, result)

@@ -69,7 +69,7 @@ class QueryCalls:
         view = await self._views.open(context, request.path, request.consistency)
         [found] = await self._described([repository_message(view)])
         totals = partial(lfs_totals, repository_id=view.repository_id)
-        lfs = await self._reads.states.quickly(view.group, totals)
+        lfs = await self._reads.states.lookup(view.group, totals)
         return repository_pb2.GetRepositoryResponse(
             repository=found,
             revision=revision_message(view),

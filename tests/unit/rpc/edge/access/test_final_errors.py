@@ -16,7 +16,7 @@ TENANT = Identity("ann", "none", "ann", is_replicated=True)
 async def final_error(error, identity, *, stored):
     """`stored` is the list of the request's stored results, or the error of looking for them."""
     reads = AsyncMock()
-    reads.states.quickly.return_value = False  # log time was never set back
+    reads.states.lookup.return_value = False  # log time was never set back
     reads.results.applied.side_effect = [stored]
 
     retries = Retries(Mock(), reads, Mock())

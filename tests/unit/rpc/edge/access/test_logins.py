@@ -12,7 +12,7 @@ from support.edge import TOKEN
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.cluster.state.machine.schema.policy_kinds import BINDING, CALLBACK
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.edge.access.guests import Credential, NobodyToAsk
+from quorepo.rpc.edge.access.guests import Credential, NoLoginCallback
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.rpc.edge.callbacks.records import record_of
@@ -282,7 +282,7 @@ async def test_no_callback_gets_a_credential_of_ours_or_of_a_forge(node, logins,
 
 async def test_a_token_that_nobody_can_check_fetches_only_what_is_public(node, logins, callbacks):
     add_login_callback(node)
-    callbacks.side_effect = NobodyToAsk("unknown token")
+    callbacks.side_effect = NoLoginCallback("unknown token")
     node.grant(ANYONE, "read", node.create(APP))
 
     assert await logins.for_fetch(FOREIGN, APP) == ANONYMOUS
