@@ -1,8 +1,8 @@
-"""The messages of the API as JSON for people: protobuf's own mapping, but names are text.
+"""Converts the API's messages to and from JSON, with names as text instead of base64.
 
 A `bytes` field with the option `is_text` is a JSON string; other `bytes` are base64. A byte that is
 not UTF-8 is written as U+FFFD, `x` and two hex digits. That form is valid Unicode, so it survives
-`jq` and a shell, which would replace a lone surrogate. Must not know any method or transport.
+`jq` and a shell, which would replace a lone surrogate.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ _ANY = "google.protobuf.Any"
 
 
 def to_text(data: bytes) -> str:
-    """Bytes as text. Two different values never give the same text."""
+    """Decodes bytes as UTF-8, and escapes invalid bytes reversibly.
+
+    Two different values never give the same text.
+    """
 
     def escaped(found: re.Match[str]) -> str:
         return "".join(f"\ufffdx{byte:02x}" for byte in found[0].encode(errors="surrogateescape"))
@@ -42,7 +45,9 @@ def to_text(data: bytes) -> str:
 
 
 def from_text(text: str) -> bytes:
-    """The inverse of `to_text`. It also takes Python's U+DC80 to U+DCFF, as arguments have them.
+    """Encodes a text of `to_text` back to its bytes.
+
+    It also takes Python's U+DC80 to U+DCFF, as arguments have them.
 
     Raises:
         UnicodeEncodeError: the text has another lone surrogate.
@@ -52,12 +57,12 @@ def from_text(text: str) -> bytes:
 
 
 def is_text(field: Any) -> bool:
-    """Whether a field holds bytes that are shown as text."""
+    """Returns whether a `bytes` field is shown as text instead of base64."""
     return bool(field.GetOptions().Extensions[options_pb2.is_text])
 
 
 def to_document(message: Message) -> dict[str, Any]:
-    """The message as plain values, with the protos' field names and with the default values."""
+    """Converts a message to a dict with the protos' field names, including default values."""
     document = json_format.MessageToDict(
         message, preserving_proto_field_name=True, always_print_fields_with_no_presence=True
     )
@@ -134,8 +139,10 @@ def _without_twins(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def from_document(kind: Any, document: Any) -> Any:
-    """A message of the class `kind`. Fields may be spelled `page_size` or `pageSize`, and values of
-    enumerations `KIND_CREATE` or `create`.
+    """Converts a JSON value to a message of the class `kind`.
+
+    Fields may be spelled `page_size` or `pageSize`, and values of enumerations `KIND_CREATE` or
+    `create`.
 
     Raises:
         ValueError: names the field.
@@ -169,7 +176,7 @@ def _standard(descriptor: Any, document: Any, json_path: str) -> dict[str, Any]:
 
 
 def keep_zone(descriptor: Any, document: dict[str, Any]) -> None:
-    """Gives a Signature without `utc_offset_minutes` the zone of its time, which protobuf drops."""
+    """Sets a Signature's missing `utc_offset_minutes` from its time, whose zone protobuf drops."""
     if descriptor.full_name != _SIGNATURE or not isinstance(time := document.get("time"), str):
         return
     key = "utcOffsetMinutes" if "utcOffsetMinutes" in document else "utc_offset_minutes"

@@ -1,4 +1,4 @@
-"""The defaults that nodes fill in, and that the command line needs to compare settings."""
+"""The default values that nodes apply, shared so that the command line can compare settings."""
 
 TOKEN_TTL_S = 365 * 86_400
 MIRROR_INTERVAL_S = 300.0

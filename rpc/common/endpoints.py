@@ -1,7 +1,6 @@
-"""Addresses of the gRPC API as people write them, and what it means when gRPC finds no API there.
+"""Parses addresses of the gRPC API, and explains gRPC's connection errors.
 
-Owns the default port and the reading of gRPC's words. Clients import it before anything heavy:
-standard library only.
+Clients import it first, so it imports nothing heavy.
 """
 
 from __future__ import annotations
@@ -81,10 +80,10 @@ _FAILURES = {
 
 
 def parse_endpoint(text: str) -> str:
-    """`HOST:PORT` of an endpoint, which may be given as a URL or as a host without a port.
+    """Returns `HOST:PORT` for an endpoint, which may be a URL or a host without a port.
 
     Raises:
-        ValueError: it names no host, or its port is none; says what is expected.
+        ValueError: the host or the port is invalid; the message says what is expected.
     """
     text = text.strip()
     if text.startswith(_RESOLVED_BY_GRPC):
@@ -102,7 +101,7 @@ def parse_endpoint(text: str) -> str:
 
 
 def needs_tls(text: str) -> bool:
-    """Whether an endpoint is written as a URL that promises TLS."""
+    """Returns whether an endpoint is an `https://` or `grpcs://` URL."""
     return text.strip().lower().startswith(("https://", "grpcs://"))
 
 
@@ -139,8 +138,10 @@ def connect_failure(endpoint: str, details: str) -> ConnectFailure:
 
 
 def wrong_port(endpoint: str, details: str) -> tuple[str, str] | None:
-    """A message and advice if gRPC's connection error shows that another protocol answers there,
-    usually git over HTTP or SSH. Otherwise None."""
+    """Returns a message and advice if another protocol than gRPC answered; otherwise None.
+
+    That is usually git over HTTP or SSH. `details` is gRPC's connection error.
+    """
     speaks_otherwise = (
         "Expected SETTINGS frame" in details
         or "http1.x server" in details

@@ -1,7 +1,7 @@
-"""git's stateful protocol, as it runs through `ssh`: the command, and the end of each request.
+"""Parses git's command and splits its requests, in the stateful protocol that it uses over SSH.
 
-HTTP and gRPC carry one request at a time; here a client waits for its answer, and continues.
-Owns that difference, for the SSH server and for `quorepo transfer`. Must not know the transport.
+HTTP and gRPC carry one request at a time. Over SSH a client waits for the response, and continues
+on the same stream. The SSH server and `quorepo transfer` use this module.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MARKERS = {Marker.FLUSH: FLUSH, Marker.DELIM: DELIM, Marker.RESPONSE_END: RESPO
 
 
 def parse_command(command: str, services: Collection[str] = TRANSFERS) -> tuple[str, str]:
-    """The service and the path in the command that git gives `ssh`: `git-upload-pack 'team/app'`.
+    """Returns the service and the path of an SSH command such as `git-upload-pack 'team/app'`.
 
     Raises:
         InvalidArgument: the command names none of `services`.
@@ -64,8 +64,9 @@ class Sections:
         self._reader.feed(data)
 
     def take(self, *, or_done: bool = False) -> bytes | None:
-        """The next section with its flush, or None while the section is incomplete. With `or_done`,
-        a line `done` ends a section too, as in a fetch of protocol 0 and 1.
+        """Returns the pkt-lines through the next flush packet; None until they have all arrived.
+
+        With `or_done`, a line `done` ends a section too, as in a fetch of protocol 0 and 1.
 
         Raises:
             InvalidArgument: the section is too long, or is not made of pkt-lines.
@@ -81,7 +82,7 @@ class Sections:
         return None
 
     def take_rest(self) -> bytes:
-        """The bytes behind the last section: the beginning of a pack."""
+        """Returns the bytes after the last flush packet, which begin the pack."""
         return self._reader.take_rest()
 
 
@@ -98,7 +99,7 @@ class Commands(NamedTuple):
 
 
 def read_commands(commands: bytes) -> Commands:
-    """Reads the first section of a push. Raises InvalidArgument when it is no pkt-line."""
+    """Parses a push's ref commands. Raises InvalidArgument for an invalid pkt-line."""
     reader = PktLineReader()
     reader.feed(commands)
     capabilities: frozenset[bytes] = frozenset()

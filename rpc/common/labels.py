@@ -1,4 +1,4 @@
-"""Readable names of actors. People often choose their own, so a label never replaces the actor."""
+"""Formats users' display names. Users often choose their own, so it never replaces the id."""
 
 from __future__ import annotations
 
@@ -15,5 +15,5 @@ def safe_label(name: str) -> str:
 
 
 def with_label(actor: str, label: str) -> str:
-    """Formats an actor for people, as in `sso:8f14 ("Alice Doe")`."""
+    """Formats a user's id and display name, as in `sso:8f14 ("Alice Doe")`."""
     return f"{actor} ({json.dumps(label, ensure_ascii=False)})" if label else actor

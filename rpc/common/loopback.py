@@ -9,7 +9,7 @@ import ipaddress
 
 
 def is_loopback(host: str) -> bool:
-    """Does this host never leave the machine? A name other than localhost may."""
+    """Returns whether a host is `localhost` or a loopback address. Resolves no names."""
     if host == "localhost":
         return True
     try:

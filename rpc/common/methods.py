@@ -1,7 +1,4 @@
-"""The methods of the public API, with the facts that their protos state (`options.proto`).
-
-Owns the reading of the descriptors. Must not name any method.
-"""
+"""Describes the public API's gRPC methods, from the options in their protos (`options.proto`)."""
 
 from __future__ import annotations
 
@@ -56,15 +53,15 @@ class Method:
         return self.path.removeprefix(f"/{PACKAGE}.")
 
     def path_for(self, request: Message) -> str:
-        """Returns a path that only nodes serve which know the request's options."""
+        """Returns the gRPC path for a request; nodes too old for its fields refuse that path."""
         return path_at(self.path, newest_option(request)[0])
 
 
 def described(descriptor: MethodDescriptor) -> Method:
-    """Reads the facts of a method.
+    """Builds a Method from its protobuf descriptor.
 
     Raises:
-        ValueError: the proto does not state them all.
+        ValueError: the proto lacks a required option.
     """
     options: Any = descriptor.GetOptions()
     facts = options.Extensions[options_pb2.call]
@@ -94,13 +91,16 @@ def described(descriptor: MethodDescriptor) -> Method:
 
 @functools.cache
 def method_named(path: str) -> Method:
-    """The method `/quorepo.v1.SERVICE/METHOD`. Its messages must be imported."""
+    """Returns the method with the path `/quorepo.v1.SERVICE/METHOD`.
+
+    Its messages must be imported.
+    """
     name = path.removeprefix("/").replace("/", ".")
     return described(descriptor_pool.Default().FindMethodByName(name))
 
 
 def method_taking(request: object) -> Method | None:
-    """The method that takes this message; None: the object is no request of the API."""
+    """Returns the method that takes this request; None if it is no request of the API."""
     method = _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
     if method and getattr(getattr(request, "fork_target", None), "separate", False):
         # This option copies a repository, which takes longer than a client's usual timeout.
@@ -120,12 +120,12 @@ def _method_taking(message: Any) -> Method | None:
 
 
 def all_services() -> list[ServiceDescriptor]:
-    """All services of the API. Imports all its messages."""
+    """Returns all services of the API. Imports all its messages."""
     names = sorted(module.name for module in pkgutil.iter_modules(quorepo.v1.__path__))
     files = (importlib.import_module(f"{PACKAGE}.{n}") for n in names if n.endswith("_pb2"))
     return [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
 
 
 def all_methods() -> list[Method]:
-    """All methods of the API, in the order of their protos."""
+    """Returns all methods of the API, in the order of their protos."""
     return [described(method) for service in all_services() for method in service.methods]

@@ -1,8 +1,8 @@
-"""The level that a request's options need, and the method name that says so.
+"""Makes older nodes refuse a request with a newer field, instead of ignoring the field.
 
 A node drops fields and headers that it does not know, but it refuses an unknown method. So a
 request that sets a field with `[(level) = N]` goes to `METHODAtLevelN`, which only nodes of that
-level serve. Must not name any method or field.
+level serve.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ OPTION_LEVEL_MIN = 13  # earlier options take the place of a required field inst
 
 
 def path_at(path: str, level: int) -> str:
-    """Returns the method's path for a request that needs `level`; 0 gives the plain path."""
+    """Returns the gRPC path for a request that needs a feature level; 0 gives the plain path."""
     return f"{path}AtLevel{level}" if level else path
 
 
 def paths_up_to(path: str, level: int) -> list[str]:
-    """Returns all paths at which a program of `level` serves the method."""
+    """Returns all gRPC paths at which a node of this feature level serves the method."""
     return [path_at(path, one) for one in (0, *range(OPTION_LEVEL_MIN, level + 1))]
 
 
 def newest_option(request: Message) -> tuple[int, str]:
-    """Returns the highest level among the fields that are set, and that field's name.
+    """Returns the highest feature level that a set field needs, and that field's name.
 
     The level is 0 if no such field states one.
     """
@@ -51,7 +51,7 @@ def _options(message: Any) -> Iterator[tuple[int, str]]:
 
 @functools.cache
 def has_levels(message_type: Any) -> bool:
-    """Tells whether a field of the message type states a level, at any depth."""
+    """Returns whether a field of the message type needs a feature level, at any depth."""
     types = [message_type]
     for field in (field for one in types for field in one.fields):
         if _level_of(field):

@@ -10,7 +10,7 @@ _WAIT_S_MAX = 3600.0
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:
-    """The seconds of an answer's `Retry-After`, at most an hour; 0 if it has no readable one."""
+    """Returns the seconds of `Retry-After`, at most an hour; 0 if it is missing or invalid."""
     text = headers.get("Retry-After", "").strip()
     if text.isascii() and text.isdigit():
         return min(float(text), _WAIT_S_MAX)

@@ -1,4 +1,4 @@
-"""What clients and nodes both know about tokens: their form, and where people get one."""
+"""Creates and hashes access tokens, and finds where single sign-on starts."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ SHORT_HEADER_CHARACTERS = 7168
 
 
 def new_token() -> str:
-    """A token of 192 random bits that needs no quoting in a URL or a shell."""
+    """Returns a token of 192 random bits that needs no quoting in a URL or a shell."""
     return TOKEN_PREFIX + secrets.token_hex(24)
 
 
 def token_digest(token: str) -> bytes:
-    """The stored form of a token. Tokens are random, so they need no stretching."""
+    """Returns a token's SHA-256, which is stored in its place.
+
+    Tokens are random, so they need no stretching.
+    """
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 

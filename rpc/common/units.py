@@ -1,7 +1,4 @@
-"""Lengths of time and sizes as people write them, for the command line and the configuration.
-
-Owns the units and the words of a refusal. Must not know an option or a key.
-"""
+"""Parses and formats durations and sizes, for the command line and the configuration."""
 
 from __future__ import annotations
 
@@ -37,7 +34,9 @@ _ISO_UNITS = ("y", "mo", "w", "d", "h", "min", "s")
 
 
 def parse_seconds(text: str) -> float:
-    """Reads 90, 15m, 1h30m, "1 year, 2 months", 2.weeks or P30D. A bare number is seconds.
+    """Parses a duration such as 90, 15m, 1h30m, "1 year, 2 months", 2.weeks or P30D.
+
+    A bare number is seconds.
 
     Raises:
         ValueError: the message says how to write it.
@@ -85,7 +84,7 @@ def _parts(text: str) -> list[tuple[float, str]]:
 
 
 def parse_bytes(text: str) -> int:
-    """Reads 1000, "1,000 bytes", 10MB (10^6 each), 1.5GiB, 10Mi or 10m (2^20 each).
+    """Parses a size such as 1000, "1,000 bytes", 10MB (10^6 each), 1.5GiB, 10Mi or 10m (2^20).
 
     Raises:
         ValueError: the message says how to write it.
@@ -113,7 +112,7 @@ def size_text(size_bytes: float) -> str:
 
 
 def age_text(age_ms: int) -> str:
-    """An age for people, rounded up."""
+    """Formats an age such as `3 hours`, rounded up."""
     for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
         if age_ms >= 2 * unit_ms:
             return f"{-(-age_ms // unit_ms)} {unit}"

@@ -1,5 +1,7 @@
-"""The section [cluster]: which cluster a node belongs to, and how it gets there. See
-node_config.py."""
+"""The section [cluster]: a node's cluster, and how the node bootstraps or joins it.
+
+See node_config.py.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +154,7 @@ class ClusterSection(Section):
             raise ValueError("bootstrap_expect needs bootstrap_secret_file")
 
     def check_own_address(self, node: str, peer_address: str) -> None:
-        """Raises ValueError when `peers` does not know this node by what it tells the others."""
+        """Raises ValueError if `peers` is set, but lacks this node at this address."""
         if not self.peers:
             return
         expected = self.peers.get(node)
@@ -175,7 +177,7 @@ class ClusterSection(Section):
 
     @property
     def makes_its_certificate(self) -> bool:
-        """Whether a node without a certificate can start without a member's help."""
+        """Whether the node can issue its own first certificate, without asking a member."""
         return self.bootstrap or self.bootstrap_secret_file is not None
 
     @property
@@ -186,7 +188,7 @@ class ClusterSection(Section):
         )
 
     def files(self) -> list[tuple[str, Path | None]]:
-        """Every file that must outlive an emptied data directory, by its key."""
+        """Returns the files that must survive an emptied data directory, each with its key."""
         return [
             ("cluster.tls.ca_file", self.tls.ca_file),
             ("cluster.tls.certificate_file", self.tls.certificate_file),

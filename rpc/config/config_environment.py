@@ -1,10 +1,8 @@
-"""Environment variables that override a node's configuration file, and where each value came from.
+"""Applies environment variables to a node's configuration, and reports each value's origin.
 
 `QUOREPO_STORAGE__RESERVE_BYTES=0` is `[storage] reserve_bytes`, `QUOREPO_CLUSTER__TLS__CA_FILE` is
 `[cluster.tls] ca_file`: two underscores stand between section and key, so the variables of the
 command line (QUOREPO_TOKEN) are never taken for one. Lists and tables are written as in TOML.
-
-Owns these names and what is hidden when a configuration is shown. Must not know any section.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ _USER_OF_URL = re.compile(r"(?<=://)[^/@\s]+@")
 
 
 def apply_environment(data: dict[str, Any], environment: Mapping[str, str]) -> dict[str, str]:
-    """Puts the values of the environment into the content of a file.
+    """Overrides values in a parsed configuration file with the environment's, in place.
 
     Returns:
         The variable of each dotted key that was overridden.
@@ -58,7 +56,7 @@ def _value(text: str) -> object:
 def effective(
     config: BaseModel, data: Mapping[str, Any], variables: Mapping[str, str]
 ) -> Iterator[dict[str, Any]]:
-    """Every setting with the value that holds and where it came from, secrets hidden.
+    """Yields every setting with its effective value and its origin, with secrets masked.
 
     Args:
         data: the content of the file, the environment's values included.
@@ -103,7 +101,7 @@ def _plain(value: Any) -> Any:
 
 
 def hidden_secrets(key: str, value: Any) -> Any:
-    """Returns the value with the values of secret keys and the users in URLs masked."""
+    """Returns the value with secrets masked, including the credentials in URLs."""
     if isinstance(value, dict):
         return {name: hidden_secrets(name, inner) for name, inner in value.items()}
     if isinstance(value, list):

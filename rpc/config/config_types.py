@@ -1,7 +1,4 @@
-"""Values of the configuration file that several sections share: addresses, names and units.
-
-Owns their rules and their error messages. Must not know any section.
-"""
+"""Validates the values that several configuration sections share: addresses, names and units."""
 
 from __future__ import annotations
 
@@ -38,22 +35,22 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether the host stands for every address of a machine."""
+    """Returns whether the host is a wildcard address such as 0.0.0.0."""
     return host in _WILDCARDS
 
 
 def machine_host() -> str:
-    """The host name of the machine, in lower case."""
+    """Returns the host name of the machine, in lower case."""
     return socket.gethostname().lower()
 
 
 def machine_name() -> str:
-    """The host name of the machine up to its first dot."""
+    """Returns the host name of the machine up to its first dot."""
     return machine_host().partition(".")[0]
 
 
 def takes_unit(key: str) -> bool:
-    """Whether the name of a key says that it is seconds or bytes."""
+    """Returns whether a key's name marks it as seconds or bytes, so its value may have a unit."""
     return _TAKES_UNIT.search(key) is not None
 
 

@@ -1,7 +1,4 @@
-"""The `[git]` table of the configuration: what git clients get to see, and what they may push.
-
-Owns its keys and what they mean. Must not know how refs are read or objects are checked.
-"""
+"""The `[git]` table of the configuration: what git clients get to see, and what they may push."""
 
 from __future__ import annotations
 
@@ -107,7 +104,7 @@ class GitSection(BaseModel):
     )
 
     def fsck_policy(self, path: str) -> FsckPolicy:
-        """How strictly the pushes to a repository are checked."""
+        """Returns the severities of fsck's checks for pushes to the repository at `path`."""
         overrides = {key.lower(): severity for key, severity in _OLD_HISTORY.items()}
         for pattern in (_ALL, *_patterns_of(path), path):
             found = self.fsck.get(pattern, {})
@@ -127,5 +124,5 @@ def _patterns_of(path: str) -> list[str]:
 
 
 def is_hidden(name: bytes, prefixes: tuple[bytes, ...]) -> bool:
-    """Whether a ref is one of `prefixes` or below it, as in git's refs.c, ref_is_hidden()."""
+    """Returns whether a ref is one of `prefixes` or below it, like git's ref_is_hidden()."""
     return any(name == prefix or name.startswith(prefix + b"/") for prefix in prefixes)

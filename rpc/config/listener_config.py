@@ -1,4 +1,7 @@
-"""Where a node listens, with which TLS, and what it tells others about that. See node_config.py."""
+"""The sections for a node's listen addresses, their TLS, and the addresses it advertises.
+
+See node_config.py.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +131,7 @@ class MetricsSection(Section):
 def check_listeners(
     listen: ListenSection, http: HttpSection, grpc: GrpcSection, metrics: MetricsSection
 ) -> None:
-    """Raises ValueError when a listener of clients would leave the machine without TLS."""
+    """Raises ValueError if HTTP, gRPC or metrics would be served to the network without TLS."""
     for name, section in (("http", http), ("grpc", grpc), ("metrics", metrics)):
         host, _port = split_address(getattr(listen, name))
         if section.tls is None and not is_loopback(host):
@@ -187,7 +190,7 @@ class AdvertiseSection(Section):
 
     @property
     def base_url(self) -> str:
-        """The start of URLs that are given to users."""
+        """The base of the URLs that users are given."""
         return self.public_url or self.http_url
 
     def clone_url(self, path: str) -> str:

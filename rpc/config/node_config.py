@@ -1,7 +1,6 @@
 """The configuration of one node: one TOML file, one frozen, cross-validated model.
 
-Owns the names, defaults and rules of the file. Must not know how the parts that are configured
-work; their own limits live beside them (`quorepo.storage.limits`,
+The limits of storage and Raft are defined beside their code (`quorepo.storage.limits`,
 `quorepo.cluster.raft.interface`).
 """
 
@@ -93,7 +92,7 @@ class NodeConfig(Section):
     tier: TierSection = Field(default_factory=lambda: TierSection())
 
     def own_join_hosts(self) -> list[str]:
-        """Returns the hosts of cluster.join that may tell this machine's name or domain."""
+        """Returns the hosts of cluster.join from which this machine's full name may be inferred."""
         hosts = self.cluster.join_hosts
         if self.cluster.bootstrap_expect or self.node.name == machine_host():
             return hosts
@@ -101,7 +100,7 @@ class NodeConfig(Section):
         return [host for host in hosts if not host.startswith(f"{machine_host()}.")]
 
     def default_host(self) -> str:
-        """Returns the host that stands for a wildcard listener if advertise.host is not set."""
+        """Returns the host to advertise for a wildcard listener if advertise.host is not set."""
         if self.cluster.peers:  # it must list the very address that this node advertises
             return machine_host()
 
@@ -214,7 +213,7 @@ def load_config(
 def load_with_origins(
     path: Path | str, environment: Mapping[str, str] | None = None, *, text: str | None = None
 ) -> tuple[NodeConfig, list[dict[str, Any]]]:
-    """The configuration, and every setting with its value and origin (see `effective`).
+    """Loads the configuration; also returns each setting's value and origin (see `effective`).
 
     Raises:
         ConfigError: as `load_config`.
@@ -234,7 +233,7 @@ def load_with_origins(
 
 
 def load_peer_credentials(config: NodeConfig) -> Credentials:
-    """The files of [cluster.tls], checked against each other, node.name and the clock.
+    """Loads the files of [cluster.tls], checked against each other, node.name and the clock.
 
     Raises:
         ConfigError: names the file and what is wrong with it.

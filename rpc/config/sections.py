@@ -1,8 +1,4 @@
-"""The sections of a node's configuration whose keys do not depend on each other.
-
-Owns the names, defaults and bounds of their keys. Must not know how the file is read, nor the parts
-that the keys configure.
-"""
+"""The sections of a node's configuration whose keys do not depend on each other."""
 
 from __future__ import annotations
 
@@ -137,7 +133,7 @@ class PushSection(Section):
         return prefix
 
     def lands(self, ref: bytes) -> bool:
-        """Whether the ref is `land_prefix` or below it."""
+        """Returns whether the ref is `land_prefix` or below it."""
         return bool(self.land_prefix) and (ref + b"/").startswith(f"{self.land_prefix}/".encode())
 
 

@@ -29,7 +29,7 @@ SHARED_KEYS = (
 
 
 def safeguards_of(config: NodeConfig) -> Safeguards:
-    """Returns the values of the keys of which every node follows the strictest member."""
+    """Returns the hidden refs and retentions, for which all nodes use the strictest member's."""
     storage = config.storage
     return Safeguards(
         hidden_refs=config.git.hidden_refs,

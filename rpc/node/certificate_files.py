@@ -1,7 +1,4 @@
-"""The certificate files of a node, as `quorepo certificate` shows and makes them.
-
-Must not know the command line.
-"""
+"""Reads and issues a node's certificate files for `quorepo certificate`."""
 
 from __future__ import annotations
 
@@ -55,7 +52,7 @@ class DescribedCertificate:
 def described_certificates(
     config: NodeConfig, now: datetime.datetime
 ) -> list[DescribedCertificate]:
-    """The node's certificates and their CAs. Raises ConfigError."""
+    """Returns the node's certificates and their CAs. Raises ConfigError."""
     return list(_described(config, now))
 
 
@@ -107,10 +104,10 @@ def issue_files(
     folder: Path,
     now: datetime.datetime,
 ) -> list[Path]:
-    """Writes a certificate for a node, or for a listener on `hosts`, its key and the CA.
+    """Issues a node's or a listener's certificate; writes it, its key and the CA to `folder`.
 
     Raises:
-        ConfigError: no CA key here, a name that can't be, or files are there; nothing was changed.
+        ConfigError: the CA's key is missing, a name is invalid, or a file already exists.
     """
     tls = config.cluster.tls
     if tls.ca_key_file is None:

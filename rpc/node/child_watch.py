@@ -1,4 +1,4 @@
-"""The supervisor's end of a child's heartbeat pipe (storage/processes/heartbeat.py)."""
+"""Kills a hung child process, which it detects by a heartbeat (storage/processes/heartbeat.py)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _PIPE_BYTES = 1024 * 1024
 
 
 class ChildWatch:
-    """Watches one run of a child, which inherits `writing`, and kills it if it hangs."""
+    """Reads one child process's heartbeats from a pipe, and kills the child if it hangs.
+
+    The child inherits the descriptor `writing`.
+    """
 
     def __init__(self, name: str, turn_cpu_s_max: float) -> None:
         self._name = name
@@ -26,11 +29,15 @@ class ChildWatch:
         self._reading, self.writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def close(self) -> None:
+        """Closes both ends of the pipe."""
         os.close(self._reading)
         os.close(self.writing)
 
     async def run(self, process: asyncio.subprocess.Process, stopping: asyncio.Event) -> None:
-        """Returns once it has killed the process. A stop has its own timeouts."""
+        """Waits until the process hangs, then kills it and logs its stacks.
+
+        Checks nothing once `stopping` is set, because a shutdown has its own timeouts.
+        """
         detector = hangs.HangDetector(process.pid, self._turn_cpu_s_max)
         has_started = False
         why = None

@@ -1,8 +1,7 @@
-"""Entry point of the core process: `python -m quorepo.rpc.node.core_main --config F --runtime-dir
-R`.
+"""Entry point of the core process, which runs Raft and the state machine.
 
-Owns nothing but the hand-over: it reads the configuration and passes plain values to
-`quorepo.cluster`, which must not know `quorepo.rpc`.
+`python -m quorepo.rpc.node.core_main --config F --runtime-dir R` reads the configuration, and
+passes plain values to `quorepo.cluster`.
 """
 
 from __future__ import annotations
@@ -94,8 +93,11 @@ def _run() -> int:
 
 
 def holds_level() -> bool:
-    """Reads QUOREPO_HOLD_LEVEL. It is no key, because the release to go back to would refuse one.
-    An unclear value holds, since only a rise cannot be undone."""
+    """Returns whether QUOREPO_HOLD_LEVEL keeps the cluster's feature level from rising.
+
+    It is no configuration key, because after a rollback the older release would refuse the key. An
+    unclear value counts as true, since only a rise cannot be undone.
+    """
     return os.environ.get("QUOREPO_HOLD_LEVEL", "").lower() not in ("", "0", "false", "no", "off")
 
 

@@ -1,8 +1,8 @@
-"""Decides whether a node's process ended because of its disk, and notes that on the disk.
+"""Decides whether a node's process exited because of a disk error, and records that on disk.
 
 A process reports its error through a pipe and ends at once, because a write to a failing disk may
-hang while other threads acknowledge. The supervisor does the rest here. Owns which errors are
-noted: never a limit or a permission, which the next start meets again or survives.
+hang while other threads acknowledge. The supervisor does the rest here. It never records an
+exceeded limit or a denied permission, which the next start meets again or survives.
 """
 
 from __future__ import annotations
@@ -88,11 +88,15 @@ class DiskWatch:
         self.is_settled = False  # the note is durable, or none is needed
 
     def close(self) -> None:
+        """Closes both ends of the pipe."""
         os.close(self.reading)
         os.close(self.writing)
 
     async def settle(self, stop_requested: asyncio.Event) -> None:
-        """Returns once a restart of the node is harmless, or soon after `stop_requested`."""
+        """Reads the reported I/O errors, and records a disk error among them.
+
+        Returns once the node may safely restart, or soon after `stop_requested`.
+        """
         reports = [json.loads(line) for line in os.read(self.reading, _PIPE_BYTES).splitlines()]
         for child, cause, what in reports:
             log.error("process gave up", extra=fields(child=child, cause=cause, error=what))

@@ -1,9 +1,8 @@
-"""Entry point of the edge process: `python -m quorepo.rpc.node.edge_main --config F --runtime-dir
-R`.
+"""Entry point of the edge process, which serves clients.
 
-Owns which servers the edge has and in which order they start (edge_stop.py stops them).
-One event loop serves git over HTTP, the public gRPC API and /metrics; packs are checked and built
-in worker processes.
+`python -m quorepo.rpc.node.edge_main --config F --runtime-dir R` starts the servers in order, and
+edge_stop.py stops them. One event loop serves git over HTTP, the public gRPC API and /metrics;
+packs are checked and built in worker processes.
 """
 
 from __future__ import annotations

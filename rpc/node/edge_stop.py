@@ -1,4 +1,4 @@
-"""The graceful shutdown of an edge, which fails no write of a client behind a load balancer.
+"""Shuts down the edge gracefully, so that no write fails for clients behind a load balancer.
 
 1. The node says that it is not ready and hands over its leaderships, but serves as before, because
    a balancer needs time to notice (`node.stop_delay_s`).
@@ -6,7 +6,7 @@
 3. It stops the jobs that write, refuses all new work and ends its streams. Running reads get a few
    seconds.
 
-The fronts take each step with the edge. Must not know any protocol.
+The fronts take each step with the edge.
 """
 
 from __future__ import annotations

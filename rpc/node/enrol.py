@@ -1,7 +1,4 @@
-"""Makes sure that a node has its certificate before its processes start.
-
-Owns which way the configuration asks for. Must not know how a certificate is made.
-"""
+"""Obtains or renews a node's certificate before its processes start, as [cluster] configures."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 def tls_files(config: NodeConfig) -> TlsFiles:
-    """The files of the node's [cluster.tls]."""
+    """Returns the paths that the node's [cluster.tls] names."""
     tls = config.cluster.tls
     return TlsFiles(
         node=config.node.name,

@@ -1,4 +1,7 @@
-"""Loads the files that a configuration names, with the loaders of a start. Writes no file."""
+"""Checks the files that a configuration names, by loading them as a starting node does.
+
+Writes no file.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ from quorepo.storage.errors import ConfigError
 
 
 def file_problems(config: NodeConfig) -> list[str]:
-    """Returns the problems that would stop a start. Files that it would create may be missing."""
+    """Returns the problems of the files that would prevent the node's start.
+
+    Files that it would create may be missing.
+    """
     mounts = mount_problems(config.node.data_dir)
     found = [f"{one.what}; {one.next_step}" for one in mounts if one.prevents]
     for load in _loaders(config):
@@ -45,7 +51,7 @@ def file_problems(config: NodeConfig) -> list[str]:
 
 
 def file_warnings(config: NodeConfig) -> Iterator[str]:
-    """Yields the problems of the files that do not stop a start."""
+    """Yields the problems of the files that do not prevent the node's start."""
     for name in ("imports", "callbacks"):
         try:
             if path := getattr(config, name).ca_file:

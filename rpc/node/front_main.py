@@ -1,4 +1,4 @@
-"""Entry point of a front process (rpc/edge/fronts/DESIGN.md).
+"""Entry point of a front process, which helps the edge to serve (rpc/edge/fronts/DESIGN.md).
 
 A front ends when its edge does, because the next edge would not know what it holds. It stores
 nothing, so it needs no cleanup.

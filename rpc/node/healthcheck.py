@@ -1,7 +1,7 @@
 """The health check for containers: exits with 0 if the configured node serves, else with 1.
 
 `python -m quorepo.rpc.node.healthcheck --config F` asks the node's own gRPC listener on this
-machine. Must not need a token.
+machine. It needs no token.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ _TIMEOUT_S = 4.0
 
 
 def own_endpoint(config: NodeConfig) -> tuple[str, str]:
-    """The address of the node's API from its own machine, and a name in its certificate. Any such
-    name will do, because the address is this machine's own."""
+    """Returns the local address of the node's API, and a host name in its certificate.
+
+    Any such name will do, because the address is this machine's own.
+    """
     host, port = split_address(config.listen.grpc)
     address = f"127.0.0.1:{port}" if is_wildcard(host) else config.listen.grpc
     return address, split_address(config.advertise.grpc_address)[0]

@@ -1,7 +1,7 @@
-"""What `quorepo init` writes: a commented configuration file and the secrets that it names.
+"""Writes a new node's commented configuration file and its secrets, for `quorepo init`.
 
-Owns the shape of the folder. `secrets/` is given to the node, `tls/` and `data/` it makes itself,
-so that an emptied data directory loses no certificate. Must not start anything.
+It writes `secrets/`. The node itself creates `tls/` and `data/`, which are separate so that an
+emptied data directory loses no certificate.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ lfs_over_ssh = false
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitPlan:
-    """The options of `quorepo init`: a node's name, addresses and way into its cluster."""
+    """The options of `quorepo init`: a node's name and addresses, and whether it joins."""
 
     bootstrap: bool
     expect: int | None

@@ -1,7 +1,7 @@
-"""Entry point of the process that joins: `python -m quorepo.rpc.node.join_main --config F`.
+"""Entry point of the process that joins a new node to its cluster.
 
-Lives until a member has answered, before the node's other processes start. Owns nothing but the
-hand-over of plain values to `quorepo.cluster`.
+`python -m quorepo.rpc.node.join_main --config F` passes the configuration to `quorepo.cluster`. It
+runs until a member has answered, before the node's other processes start.
 """
 
 from __future__ import annotations

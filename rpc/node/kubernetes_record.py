@@ -1,4 +1,4 @@
-"""The record of cluster/members/cluster_record.py, kept in a ConfigMap.
+"""Records in a Kubernetes ConfigMap that the cluster exists (cluster/members/cluster_record.py).
 
 The node never creates the ConfigMap: a missing one may have been a filled one.
 """
@@ -33,9 +33,11 @@ class KubernetesRecord:
         self._reading = ExternalCall(_SUBJECT, self._get)
 
     async def read(self) -> Founding | None:
+        """Returns the cluster that the ConfigMap records, or None if it is empty."""
         return _founding_in(await self._reading.run())
 
     async def fill(self, founding: Founding) -> Founding:
+        """Records the cluster unless one is already recorded; returns the recorded one."""
         return await call_external(_SUBJECT, lambda: self._fill(founding))
 
     def _get(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Checks that a node can bind its addresses, and tells a passing cause from a lasting one.
+"""Checks that a node can bind its addresses, and tells temporary failures from permanent ones.
 
 gRPC does not say why it cannot bind, so the supervisor tries each address itself.
 """
@@ -15,7 +15,7 @@ from quorepo.storage.processes.process import EXIT_UNAVAILABLE
 
 
 def check_listeners(listen: ListenSection, *, may_be_in_use: bool = False) -> None:
-    """Binds each address for a moment.
+    """Checks that each listen address can be bound, by opening and closing a socket.
 
     Raises:
         ConfigError: this process may not use the port, or another one uses it.

@@ -1,7 +1,7 @@
-"""Answers on the git port of a node that stays up only because it cannot note its disk error.
+"""Answers HTTP health probes on a node that has a disk error and cannot record it.
 
-`/healthz` says 200, because a restart would forget the error. Everything else says 503. Must not
-read a disk.
+`/healthz` says 200, because a restart would forget the error. Everything else says 503. No answer
+reads the disk, which may hang.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A node's requirements of its machine. The node's start and the doctor check them.
+"""Checks that a machine can run a node. The node's start and the doctor run these checks.
 
-Owns the requirements: Linux, a recent SQLite, enough threads, a data directory on a disk of this
-machine, in which files can move. Must not know the caller.
+A node needs Linux, a recent SQLite, enough threads, and a data directory on a local disk, within
+which files can be renamed.
 """
 
 from __future__ import annotations
@@ -50,9 +50,10 @@ class MachineProblem:
 
 
 def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[MachineProblem]:
-    """The problems of this machine for a node with this data directory, which need not exist.
+    """Yields the requirements that this machine does not meet. `data_dir` need not exist.
 
-    `pid` is a process of that node, if it runs already: its limits may differ from the caller's.
+    `pid` is a process of that node, if it is already running: its limits may differ from the
+    caller's.
     """
     if sys.platform != "linux":
         yield MachineProblem(
@@ -107,7 +108,7 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
 
 
 def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
-    """Yields the parts of a data directory that lie on different mounts, and must not."""
+    """Yields a problem if folders that must be on one mount are on different ones."""
     layout = GroupLayout(data_dir, GROUP_STORAGE)
     try:
         stranded = next(stranded_folders(layout, (point for point, _ in _mounts())), None)
@@ -138,7 +139,7 @@ def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
 
 
 def check_machine(data_dir: Path) -> list[MachineProblem]:
-    """Returns the problems that need only a warning.
+    """Raises if a node cannot run on this machine; returns the problems that are only warnings.
 
     Raises:
         ConfigError: a node must not start here, or not as root.
@@ -152,8 +153,7 @@ def check_machine(data_dir: Path) -> list[MachineProblem]:
 
 
 def file_system(path: Path) -> str:
-    """The type of the file system that a path is on or would be made on, as the kernel calls it;
-    empty when that can't be told."""
+    """Returns the type of the file system at a path, which need not exist; empty if unknown."""
     try:
         resolved = path.resolve()
     except OSError:

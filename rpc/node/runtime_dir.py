@@ -1,6 +1,4 @@
-"""The private folder of a running node: short enough for unix sockets, swept when its owner died.
-
-Owns the name and the life of the folder. Must not know what is put into it.
+"""Creates a running node's private temporary folder, with a path short enough for Unix sockets.
 
 A folder belongs to the process that holds the lock on its `owner` file. The file gets its name
 only after it is locked, so a sweep that can take the lock knows that the owner is gone.
@@ -27,8 +25,7 @@ _HALF_MADE_AGE_S_MAX = 60.0
 
 @contextlib.contextmanager
 def runtime_directory(root: Path = _ROOT) -> Iterator[Path]:
-    """Makes a folder of mode 0700 for this process, sweeps stale ones, and removes it at the
-    end."""
+    """Yields a new folder of mode 0700, and removes it afterwards. Also removes stale ones."""
     sweep_stale(root)
     path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=root))
     # systemd-tmpfiles removes what is old in /tmp, sockets that are listened on as well, but enters
@@ -48,7 +45,7 @@ def runtime_directory(root: Path = _ROOT) -> Iterator[Path]:
 
 
 def sweep_stale(root: Path = _ROOT) -> list[Path]:
-    """Removes the folders of this user whose owner is gone; returns what it removed."""
+    """Removes this user's runtime folders whose process has exited; returns their paths."""
     removed = []
     for path in root.glob(f"{_PREFIX}*"):
         if _is_private_folder(path) and _owner_is_gone(path):

@@ -1,7 +1,7 @@
 """`quorepo serve`: one node in the foreground, as systemd, a container or the demo runs it.
 
-Owns the order of start: configuration, note of a disk error, machine, data directory, pid file,
-runtime folder, supervisor. Must not know what the processes do.
+The order of the start: configuration, recorded disk error, machine, data directory, pid file,
+runtime folder, supervisor.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def serve(config_argument: str) -> int:
 
     Returns:
         0 stopped as asked, 69 an address is missing, 70 a process cannot start, 74 I/O error of the
-        disk, 75 runs already, 78 wrong configuration.
+        disk, 75 already running, 78 wrong configuration.
     """
     is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     stops_on_hangup = any(map(os.isatty, (0, 1, 2))) and not is_nohup

@@ -1,4 +1,6 @@
-"""Checks that a node's name and TLS files still fit what its disk says. Writes no file.
+"""Checks that a node's name and TLS files still match the identity stored on its disk.
+
+Writes no file.
 
 A renamed machine, a lost `tls/` and a replaced bootstrap secret would otherwise all show as a bad
 certificate. The node's start, `config validate --files` and the doctor run these checks.
@@ -29,7 +31,7 @@ RESTORE_TLS = (
 
 
 def refuse_new_host_name(config: NodeConfig) -> None:
-    """Raises ConfigError if the node's name is the host name, and its files have another.
+    """Raises ConfigError if the node's name follows the host name, and that has changed.
 
     The node must not take the stored name by itself, because a cloned machine would then run as
     its original.
@@ -55,8 +57,7 @@ def refuse_new_host_name(config: NodeConfig) -> None:
 
 
 def refuse_lost_certificate(config: NodeConfig) -> None:
-    """Raises ConfigError if a member of a cluster of several nodes has neither a certificate, nor
-    a way to get one from that cluster's CA."""
+    """Raises ConfigError if a node with peers has lost its certificate, and cannot get another."""
     tls = config.cluster.tls
     if tls.certificate_file.exists() or _has_way_to_the_ca(config):
         return

@@ -1,8 +1,7 @@
 """The parent of a node's processes: starts them, restarts what dies or hangs, stops them in order.
 
-Owns when a process is started, restarted or given up, and the node's exit code. Must not know
-Raft, git or sockets; it imports nothing heavy and touches no data, so that it has no reason to
-die itself.
+It also decides the node's exit code. It imports nothing heavy and touches no data, so that it has
+no reason to die itself.
 
 If it is killed nevertheless, the kernel kills its children at once (`process.die_with_parent`);
 it never asks for the same from its own parent: a node outlives the shell or the demo that started
@@ -109,9 +108,9 @@ class ErrorWatch(Protocol):
 def node_children(
     config: Path, runtime_dir: Path, changes: int, edge_finish_s: float = 0.0, fronts: int = 0
 ) -> tuple[ChildSpec, ...]:
-    """The processes of one node, in the order in which they start; they stop in reverse.
+    """Returns a node's child processes in the order of their start; they stop in reverse.
 
-    `changes`: the descriptor of a file for all (cluster/state/changes.py).
+    `changes` is the descriptor of a file that the processes share (cluster/state/changes.py).
     """
     arguments = (
         *("--config", str(config), "--runtime-dir", str(runtime_dir)),
@@ -142,15 +141,14 @@ def node_children(
 
 
 def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
-    """The process that a node with a backup.url or a tier.url starts after the others."""
+    """Describes the archiver process, which runs only with a backup.url or a tier.url."""
     module = "quorepo.rpc.node.archiver_main"
     arguments = ("--config", str(config), "--runtime-dir", str(runtime_dir))
     return ChildSpec("archiver", (sys.executable, "-P", "-m", module, *arguments), expendable=True)
 
 
 class Supervisor:
-    """Keeps a node's processes running until it is told to stop or one of them must not run
-    again."""
+    """Keeps a node's processes running until it is told to stop, or one fails permanently."""
 
     def __init__(
         self,
@@ -226,7 +224,7 @@ class Supervisor:
         return self._exit_code
 
     def stop(self) -> None:
-        """Begins an orderly stop; asked a second time, kills."""
+        """Begins a graceful shutdown; a second call kills the processes."""
         if self._exit_code == RESTART:
             self._exit_code = EXIT_OK
         elif self._stopping.is_set():

@@ -1,4 +1,4 @@
-"""Tells systemd the state of the node. Source: sd_notify(3)."""
+"""Reports the node's state to systemd. Source: sd_notify(3)."""
 
 from __future__ import annotations
 

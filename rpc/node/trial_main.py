@@ -1,4 +1,6 @@
-"""The process of one scheduled trial restore. Its arguments: the configuration, a scratch folder.
+"""Entry point of the process that tests the backup with one scheduled restore.
+
+Its arguments are the configuration file and a scratch folder.
 
 It exits with 0 when a verdict is recorded. Otherwise its standard output has the cause.
 """
