@@ -1,7 +1,6 @@
-"""`quorepo api`: any call of the gRPC API, with JSON for its request and its answer.
+"""`quorepo api`: calls any method of the gRPC API, with JSON for the request and the response.
 
-Owns the spellings of a method's name and the sources of the JSON. Must not name any method: the
-descriptors tell them all.
+It finds the methods in the protobuf descriptors, so a new method needs no change here.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ def command(
 
 
 def find_method(name: str, methods: Sequence[Method]) -> Method:
-    """The one method that a user means. Raises Failure."""
+    """Returns the method that a name stands for, ignoring case, `-` and `_`. Raises Failure."""
 
     def key(text: str) -> str:
         return re.sub(r"[-_]|service(?=/)", "", text.lower().replace(".", "/"))

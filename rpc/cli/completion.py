@@ -1,4 +1,4 @@
-"""`quorepo completion`: the script that teaches a shell the commands."""
+"""`quorepo completion`: prints the completion scripts for bash, zsh and fish."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorepo context`: the clusters that this user knows, by name."""
+"""`quorepo context`: manages the user's named connection settings for clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorepo log`: the history of a repository without a clone."""
+"""`quorepo log`: lists a repository's commits without a clone."""
 
 from __future__ import annotations
 

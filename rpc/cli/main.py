@@ -1,7 +1,7 @@
 """The `quorepo` command: its tree of subcommands and its exit codes.
 
-Owns the names. A subcommand's module is imported when it is used, so `quorepo --help` is quick and
-`quorepo serve` carries nothing that it does not need.
+A subcommand's module is imported when it is used, so `quorepo --help` is quick and `quorepo serve`
+carries nothing that it does not need.
 """
 
 from __future__ import annotations

@@ -389,6 +389,7 @@ def change_lines(changes: Sequence[RefChange], count: int) -> str:
 
 
 def change_document(change: RefChange | RefLogEntry) -> dict[str, str | None]:
+    """Converts a ref change to a dict for `-o json`."""
     return {
         "name": text(change.name),
         "old_oid": change.old_oid or None,

@@ -1,6 +1,6 @@
 """The reference documentation of the command line, made from the --help texts.
 
-Owns the form of `docs/cli.md`; a test compares. `python -m quorepo.rpc.cli.reference` prints it.
+`python -m quorepo.rpc.cli.reference` prints it. A test checks that `docs/cli.md` is up to date.
 """
 
 from __future__ import annotations

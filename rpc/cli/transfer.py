@@ -1,8 +1,8 @@
-"""`quorepo transfer`: git through the gRPC API, as git's `core.sshCommand`.
+"""`quorepo transfer`: tunnels git's protocol through the gRPC API, as git's `core.sshCommand`.
 
-Turns git's stateful protocol on two pipes into calls. Owns where one request ends: git waits for
-its answer there. Fetches speak protocol 2 only, whose requests are independent; a push is one
-request.
+Turns git's stateful protocol on two pipes into calls. It finds where each request ends, because git
+waits for the response there. Fetches speak protocol 2 only, whose requests are independent; a push
+is one request.
 """
 
 from __future__ import annotations

@@ -465,12 +465,12 @@ def lifetime(ttl_s: float | None) -> dict[str, Any]:
 
 
 def about_token(made: NewCredential) -> str:
-    """The sentence that goes with a new token."""
+    """Returns the notice that a new token is shown only once, with its expiry."""
     return f"token {made.id} is shown only now; it {_end(made)}"
 
 
 def credential_document(found: Credential) -> dict[str, Any]:
-    """A token or a key as it is printed."""
+    """Converts a token's or a key's record to a dict for output."""
     return {
         "id": found.id,
         "label": found.label,

@@ -55,7 +55,7 @@ def ref_patterns(name: str, patterns: str | Sequence[str] | None) -> list[str]:
 
 
 def user_public_key(content: str | bytes) -> str:
-    """The line of a `.pub` file, or an armored OpenPGP key. Raises InvalidArgument."""
+    """Returns a user's key as an OpenSSH line or an armored OpenPGP key. Raises InvalidArgument."""
     try:
         return openpgp_block(content) or openssh_line(content)
     except ValueError as error:
@@ -63,7 +63,10 @@ def user_public_key(content: str | bytes) -> str:
 
 
 def pem_public_keys(content: str | bytes) -> list[str]:
-    """The keys of a PEM file, without the text around them. Raises InvalidArgument."""
+    """Returns the public keys of a PEM file, without the text around them.
+
+    Raises InvalidArgument.
+    """
     wanted = "give the output of `openssl pkey -in KEY -pubout`"
     try:
         text = "\n".join(public_lines(content, wanted))

@@ -1,10 +1,10 @@
 """Decides when a call is retried, and which error it ends with. Uses no network.
 
-A write carries one request id in all its attempts, so a retry is harmless. After an attempt with
-an unknown outcome, only two answers are certain: success, and a refusal found after the request id
-was looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
+A write carries one request id in all its attempts, so a retry is harmless. After an attempt with an
+unknown outcome, only two answers are certain: success, and a refusal found after the request id was
+looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
 repository", because the repository may have been deleted since, nor a refusal of the caller, whose
-token or grant may have ended since.
+token or grant may have been revoked or expired since.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Attempts:
         return max(0.0, self._deadline - time.monotonic())
 
     def attempt_timeout_s(self) -> float:
-        """How long the next attempt may take."""
+        """Returns the timeout of the next attempt."""
         return max(0.001, min(self.time_left_s(), self._attempt_timeout_s))
 
     def failed(self, error: ApiError) -> float:
@@ -139,13 +139,12 @@ class Attempts:
         return delay_s
 
     def check_settled(self, last: ApiError) -> None:
-        """Raises OutcomeUnknown if the call's last error says nothing of an attempt with an unknown
-        outcome."""
+        """Raises OutcomeUnknown if an attempt may have been applied despite the error `last`."""
         if self._leaves_outcome_unknown(last):
             raise self._unknown(last) from last
 
     def gave_up(self, last: ApiError) -> ApiError:
-        """The error of a call whose time is over."""
+        """Returns the error to raise when the call's deadline has passed."""
         if not self._certainty.is_certain():
             cause = self._certainty.unknown_cause
             return outcome_unknown(
@@ -224,7 +223,7 @@ def _quoted(refusal: ApiError | None) -> str:
 def outcome_unknown(
     cause: ApiError, request_id: str, *, repeatable: bool, refusal: ApiError | None = None
 ) -> OutcomeUnknown:
-    """The error of a change that may have been made. `refusal` is that of another attempt."""
+    """Returns the error for a write that may have been applied. `refusal` is another attempt's."""
     advice = "a retry is harmless" if repeatable else "check the outcome before you retry"
     if "request_expired" in cause.metadata:
         advice = "check the outcome before you send it with a new request id"
@@ -242,7 +241,7 @@ def outcome_unknown(
 
 
 def check_size(request: Message, request_id: str) -> None:
-    """Raises LimitExceeded for a message that no node would read."""
+    """Raises LimitExceeded for a request above the nodes' size limit."""
     size = request.ByteSize()
     if size > _REQUEST_BYTES_MAX:
         raise LimitExceeded.unsent(

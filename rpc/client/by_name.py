@@ -1,6 +1,6 @@
 """Converts protobuf messages to dataclasses by matching the names of their fields.
 
-Must not know any message. `codecs.py` converts the types whose shape differs from the API's.
+`codecs.py` converts the types whose shape differs from the API's.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def taken[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
-    """Builds a `kind` from the message's fields of the same names, and from `given`.
+    """Builds the dataclass `kind` from the message's fields of the same names, and from `given`.
 
     A repeated field becomes a tuple, an enumeration the last part of its name in lowercase, and a
     message that is not set None where the field allows it.
@@ -31,7 +31,7 @@ def taken[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
 
 
 def converter[Kind](kind: type[Kind], descriptor: Any, *given: str) -> Callable[..., Kind]:
-    """Returns a function of a message and the `given` values that does what `taken` does.
+    """Returns a function that does what `taken` does, for one type of message.
 
     It saves a lookup for each row of the longest listings.
     """

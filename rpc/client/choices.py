@@ -1,4 +1,4 @@
-"""Checks the modes and kinds that a caller names, before a call is made."""
+"""Validates arguments with a fixed set of values, such as a consistency, before a call is made."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ _FILE_MODES = (0o100644, 0o100755, 0o120000, 0o160000)
 
 
 def choice[Value](what: str, values: Mapping[str, Value], asked: str) -> Value:
-    """The value that a word stands for. Raises InvalidArgument."""
+    """Returns the value that the word `asked` stands for in `values`. Raises InvalidArgument."""
     if asked not in values:
         raise InvalidArgument.unsent(_none_of(what, asked, values))
     return values[asked]
 
 
 def check_not_emptied(what: str, values: object, default: str) -> None:
-    """Raises InvalidArgument for an empty list, which a node would take for `default`: a filter
-    that found nothing must not mean everything. `()` is the argument's default, and passes."""
+    """Raises InvalidArgument for an empty list, which a node would treat as `default`.
+
+    A filter that found nothing must not mean everything. `()` is the argument's default, and
+    passes.
+    """
     if values is not None and not values and values != ():
         raise InvalidArgument.unsent(f"{what} is empty: leave it out for {default}")
 

@@ -44,24 +44,29 @@ def request_uuid(given: str | uuid.UUID | None) -> str:
 
 
 def revision(message: common_pb2.Revision) -> types.Revision:
+    """Converts a Revision message to the client's type."""
     return types.Revision(message.incarnation, message.counter)
 
 
 def repository(message: repository_pb2.Repository) -> types.Repository:
+    """Converts a Repository message to the client's type."""
     kind = enum_word(common_pb2.ObjectFormat, message.object_format, "OBJECT_FORMAT_")
     of_other_calls = {"warnings": (), "http_url": "", "ssh_url": "", "lfs_file_count": None}
     return taken(types.Repository, message, object_format=kind, **of_other_calls)
 
 
 def pack_change(at: common_pb2.Revision, message: repository_pb2.PackChange) -> types.PackChange:
+    """Converts a PackChange message to the client's type."""
     return taken(types.PackChange, message, revision=revision(at))
 
 
 def ref(message: ref_pb2.Ref) -> types.Ref:
+    """Converts a Ref message to the client's type."""
     return types.Ref(message.name, message.oid, message.peeled_oid, message.symbolic_target)
 
 
 def ref_update(update: types.RefUpdate) -> ref_pb2.RefUpdate:
+    """Converts the client's RefUpdate to its message."""
     message = ref_pb2.RefUpdate(name=to_bytes(update.name), new_oid=update.new_oid)
     if update.expected_oid is None:
         message.any_old = True
@@ -71,6 +76,7 @@ def ref_update(update: types.RefUpdate) -> ref_pb2.RefUpdate:
 
 
 def ref_update_result(message: ref_pb2.RefUpdateResult) -> types.RefUpdateResult:
+    """Converts a RefUpdateResult message to the client's type."""
     word = enum_word(ref_pb2.RefUpdateStatus, message.status, "REF_UPDATE_STATUS_")
     return taken(types.RefUpdateResult, message, status=word, actual_oid=message.actual_old_oid)
 
@@ -81,7 +87,7 @@ def status(error: ref_pb2.BatchError) -> status_pb2.Status:
 
 
 def foreign(source_repository: str, revision: str | bytes) -> common_pb2.ForeignRevision | None:
-    """The field `foreign` of a request; None without a source repository."""
+    """Encodes a revision of another repository; None without a source repository."""
     if not source_repository:
         return None
     return common_pb2.ForeignRevision(repository=source_repository, revision=to_bytes(revision))
@@ -93,7 +99,7 @@ def own(source_repository: str, revision: str | bytes) -> bytes:
 
 
 def limit_met(what: str, limit: str) -> LimitExceeded:
-    """The error of an answer that says that it was cut at a limit."""
+    """Returns the error for a response that was truncated at a limit."""
     return LimitExceeded(
         f"{what} was truncated at the limit {limit}",
         reason="LIMIT_EXCEEDED",
@@ -108,28 +114,32 @@ def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
 
 
 def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
+    """Converts a merge's response to the client's type."""
     outcome = enum_word(operation_pb2.MergeResponse.Outcome, message.outcome, "OUTCOME_")
     return taken(types.MergeResult, message, outcome=outcome)
 
 
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
+    """Converts a merge check's response to the client's type."""
     paths = tuple(conflict.path for conflict in message.conflicts)
     conflicts = tuple(map(conflict_of, message.conflicts))
     return taken(types.MergeCheck, message, conflict_paths=paths, conflicts=conflicts)
 
 
 def event(cursor: bytes, message: event_pb2.Event) -> types.Event:
+    """Converts an Event message and its cursor to the client's type."""
     kind = enum_word(event_pb2.Event.Kind, message.kind, "KIND_")
     return taken(types.Event, message, cursor=cursor, kind=kind)
 
 
 def long_running_operation(message: import_pb2.LongRunningOperation) -> types.LongRunningOperation:
+    """Converts a LongRunningOperation message to the client's type."""
     state = enum_word(import_pb2.LongRunningOperation.State, message.state, "STATE_")
     return taken(types.LongRunningOperation, message, state=state)
 
 
 def timestamp(value: datetime | None) -> Timestamp | None:
-    """A time as a field of a message; a time without a zone is in UTC."""
+    """Converts a datetime to a protobuf Timestamp; a naive one counts as UTC."""
     if value is None:
         return None
     # A zone can carry datetime.min and datetime.max beyond the years 1 to 9999.

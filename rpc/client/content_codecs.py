@@ -24,6 +24,7 @@ _to_signature = converter(types.Signature, commit_pb2.Signature.DESCRIPTOR, "tim
 
 
 def signature_message(signature: types.Signature | None) -> commit_pb2.Signature | None:
+    """Converts the client's Signature to its message."""
     if signature is None:
         return None
     message = commit_pb2.Signature(name=to_bytes(signature.name), email=to_bytes(signature.email))
@@ -35,6 +36,7 @@ def signature_message(signature: types.Signature | None) -> commit_pb2.Signature
 
 
 def commit(message: commit_pb2.Commit) -> types.Commit:
+    """Converts a Commit message to the client's type."""
     wrote, committed = message.author, message.committer
     author = _signature(wrote)
     committer = author if committed == wrote else _signature(committed)
@@ -42,6 +44,7 @@ def commit(message: commit_pb2.Commit) -> types.Commit:
 
 
 def tag(message: commit_pb2.Tag) -> types.Tag:
+    """Converts a Tag message to the client's type."""
     kind = enum_word(common_pb2.ObjectType, message.target_type, "OBJECT_TYPE_")
     tagger = _signature(message.tagger) if message.HasField("tagger") else None
     return taken(types.Tag, message, target_type=kind, tagger=tagger)
@@ -63,6 +66,7 @@ def _epoch(utc_offset_minutes: int) -> datetime:
 
 
 def found_object(message: commit_pb2.CheckObjectsExistResponse.Object) -> types.FoundObject:
+    """Converts one result of CheckObjectsExist to the client's type."""
     kind: Any = (
         enum_word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_") if message.oid else ""
     )
@@ -70,6 +74,7 @@ def found_object(message: commit_pb2.CheckObjectsExistResponse.Object) -> types.
 
 
 def blame_hunk(message: commit_pb2.BlameResponse.Hunk, of: types.Commit) -> types.BlameHunk:
+    """Converts a hunk of a blame and its commit to the client's type."""
     return taken(types.BlameHunk, message, commit=of)
 
 
@@ -85,16 +90,19 @@ def batch_blob(
     message: blob_pb2.BatchGetBlobsResponse.Blob,
     data: bytes | None,
 ) -> types.BatchBlob:
+    """Converts one result of BatchGetBlobs and its content to the client's type."""
     return types.BatchBlob(wanted[message.index], message.oid, message.size, data)
 
 
 def tree_entry(message: commit_pb2.TreeEntry) -> types.TreeEntry:
+    """Converts a TreeEntry message to the client's type."""
     kind = enum_word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_")
     last = commit(message.last_commit) if message.HasField("last_commit") else None
     return taken(types.TreeEntry, message, type=kind, last_commit=last)
 
 
 def diff_range(base: str | bytes, head: str | bytes, from_merge_base: bool) -> diff_pb2.DiffRange:
+    """Builds the message that names the two sides of a diff."""
     return diff_pb2.DiffRange(
         base=to_bytes(base), head=to_bytes(head), from_merge_base=from_merge_base
     )
@@ -103,6 +111,7 @@ def diff_range(base: str | bytes, head: str | bytes, from_merge_base: bool) -> d
 def diff_options(
     options: types.DiffOptions | None, paths: Sequence[str | bytes]
 ) -> diff_pb2.DiffOptions:
+    """Converts the client's DiffOptions and paths to their message."""
     wanted = options or types.DiffOptions()
     return diff_pb2.DiffOptions(
         paths=[to_bytes(path) for path in paths],
@@ -115,16 +124,18 @@ def diff_options(
 
 
 def file_change(message: diff_pb2.FileChange) -> types.FileChange:
+    """Converts a FileChange message to the client's type."""
     word = enum_word(diff_pb2.ChangeStatus, message.status, "CHANGE_STATUS_")
     return taken(types.FileChange, message, status=word, left_out=message.patch_left_out)
 
 
 def file_patch(message: diff_pb2.FileChange, patch: bytes) -> types.FilePatch:
+    """Converts a FileChange message and its patch to the client's type."""
     return types.FilePatch(file_change(message), patch, message.patch_left_out)
 
 
 def blob_oid(entry: types.TreeEntry) -> str:
-    """The id of a file's content.
+    """Returns the blob id of a tree entry.
 
     Raises:
         InvalidArgument: it is a folder or a submodule.

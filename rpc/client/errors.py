@@ -1,7 +1,7 @@
 """The errors of the client: one class per reason of docs/api-errors.md.
 
-Owns the tree and the mapping from a `google.rpc.Status`. Every error says whether anything was
-changed: `conclusion` is "rejected" (nothing was), "applied" or "unknown".
+`from_status` converts a `google.rpc.Status` to one. Every error says whether anything was changed:
+`conclusion` is "rejected" (nothing was), "applied" or "unknown".
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class ApiError(Exception):
         code: str = "INVALID_ARGUMENT",
         request_id: str = "",
     ) -> Self:
-        """The error of a call that the client refuses before it asks a node."""
+        """Returns the error for a call that the client refuses without sending it."""
         error = cls(
             f"{message}; nothing was tried", reason=reason, code=code, request_id=request_id
         )
@@ -207,7 +207,10 @@ class NameConflict(ApiError):
 
 
 def conflict_of(message: errors_pb2.MergeConflict.Conflict) -> Conflict:
-    """Converts a conflict's message. An enumeration that is not set becomes empty."""
+    """Converts a merge conflict's message to the client's type.
+
+    An enumeration that is not set becomes empty.
+    """
     unset = {name: "" for name in ("kind", "no_text") if not getattr(message, name)}
     return taken(Conflict, message, **unset)
 
@@ -285,7 +288,7 @@ _BY_REASON: dict[str, type[ApiError]] = {
 def from_rpc_error(
     error: grpc.RpcError, endpoint: str, request_id: str = "", *, changes: bool = False
 ) -> ApiError:
-    """The client's error for a failed call.
+    """Returns the client's error for a failed call.
 
     Without an ErrorInfo no node said anything: the connection broke, or a time ran out. Then the
     reason is "TRANSPORT", and the conclusion is "unknown" if the call has a request id or `changes`
@@ -309,7 +312,7 @@ def from_rpc_error(
 
 
 def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
-    """The error of a call that is newer than the node."""
+    """Returns the error for a call that the node's release does not support."""
     return ApiError(
         f"{what}: the cluster needs an upgrade",
         reason="NODE_TOO_OLD",
@@ -321,7 +324,7 @@ def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
 
 
 def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:
-    """The client's error for the status of a call, or of one item of a batch."""
+    """Returns the client's error for the status of a call, or of one item of a batch."""
     info = _detail(status, error_details_pb2.ErrorInfo) or error_details_pb2.ErrorInfo()
     retry = _detail(status, error_details_pb2.RetryInfo)
     kind = _BY_REASON.get(info.reason, ApiError)
@@ -339,7 +342,7 @@ def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:
 
 
 def from_reason(reason: str, message: str, request_id: str) -> ApiError:
-    """The client's error for a background operation, which reports no status."""
+    """Returns the client's error for a failed background operation, which has no gRPC status."""
     return _BY_REASON.get(reason, ApiError)(
         message,
         reason=reason,

@@ -1,4 +1,4 @@
-"""Names the option that an older node has refused; see `rpc/common/option_levels.py`."""
+"""Explains which field of a request an older node refused; see `rpc/common/option_levels.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorepo.rpc.common.option_levels import newest_option
 
 @contextlib.contextmanager
 def explaining_refusal(header: Message) -> Iterator[None]:
-    """Turns the refusal of a new option into NODE_TOO_OLD."""
+    """Rewords a NODE_TOO_OLD error of the block, so that it names the field that is too new."""
     try:
         yield
     except ApiError as error:

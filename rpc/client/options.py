@@ -1,4 +1,7 @@
-"""What a client is made with: endpoints, TLS, token, deadlines. Never shows the token."""
+"""Validates a client's connection settings: endpoints, TLS, token and timeouts.
+
+Never shows the token.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,10 @@ class ClientOptions:
     token_source: Callable[[], str] | None = None  # asked for each call, in place of `token`
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The credential of a call. A token file is read for each call: it may be replaced."""
+        """Returns the gRPC metadata with the call's bearer token.
+
+        A token file is read for each call: it may be replaced.
+        """
         token = self.token_source() if self.token_source else self.token
         if self.token_file is not None:
             try:
@@ -93,7 +99,7 @@ def make_options(
     attempt_timeout_s: float,
     consistency: str = "linearizable",
 ) -> ClientOptions:
-    """Checks what `Client` was given and fills in the environment.
+    """Validates the arguments of `Client`, and takes missing ones from the environment.
 
     Raises:
         InvalidArgument: nothing was tried.

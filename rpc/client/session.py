@@ -1,4 +1,4 @@
-"""The newest revision that a client has seen of each repository; its reads show no older one.
+"""Tracks the newest revision that a client has seen of each repository, for monotonic reads.
 
 A path at which this client made, deleted or moved a repository, or heard of a new repository, is
 read linearizably from then on: revisions of two repositories that had the same path in turn can't
@@ -55,7 +55,7 @@ class Session:
         return Consistency(local=Consistency.Local()) if level == "local" else _linearizable()
 
     def learn(self, method: Method, request: Any, answer: Any) -> None:
-        """Records what an answer, or one message of it, tells of revisions and paths."""
+        """Records the revisions and the changed paths that a response reports."""
         if method.moves:
             stored = getattr(getattr(answer, "repository", answer), "path", "")  # as it is stored
             self.moved(*filter(None, (stored, *(getattr(request, name) for name in method.moves))))
@@ -70,7 +70,7 @@ class Session:
             self.saw(path, revision)
 
     def saw(self, path: str, revision: common_pb2.Revision) -> None:
-        """Records a revision that an answer about the repository at `path` showed or made."""
+        """Records a revision from a response about the repository at `path`."""
         with self._lock:
             if path not in self._seen:
                 self._seen[path] = (revision.incarnation, revision.counter)

@@ -1,4 +1,4 @@
-"""Makes `synchronous/` from `asynchronous/`: the same code without `async` and `await`.
+"""Generates `synchronous/` from `asynchronous/`: the same code without `async` and `await`.
 
 Run `make generate` after a change of `asynchronous/`; a test compares. Needs
 ruff, so it is for developers.
@@ -39,7 +39,7 @@ _RULES = [
 
 
 def generated() -> Iterator[tuple[Path, str]]:
-    """Each file of `synchronous/` with what it has to contain."""
+    """Returns the expected content of each file of `synchronous/`."""
     for source in sorted((_FOLDER / "asynchronous").glob("*.py")):
         text = source.read_text(encoding="utf-8")
         for pattern, replacement in _RULES:

@@ -1,4 +1,4 @@
-"""`quorepo access callback`: servers that decide on pushes, and on their own users."""
+"""`quorepo access callback`: HTTP callbacks that authorize pushes and authenticate users."""
 
 from __future__ import annotations
 

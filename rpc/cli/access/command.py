@@ -1,4 +1,4 @@
-"""`quorepo access`: grants and minted tokens, and the group for the other commands on access."""
+"""`quorepo access`: the command group, and its commands for grants and short-lived tokens."""
 
 from __future__ import annotations
 

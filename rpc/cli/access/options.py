@@ -49,7 +49,7 @@ ref_option = click.option(
 
 
 def read_key(given: str) -> bytes:
-    """The content of a file, of standard input (`-`), or of an argument that is the key itself.
+    """Reads a public key from a file or standard input (`-`); the argument may also be the key.
 
     Raises:
         Failure: the file can't be read.

@@ -1,4 +1,4 @@
-"""Prints the answers of the commands on users and access: changes, new tokens and listings."""
+"""Prints the results of the commands for users and access: changes, new tokens and listings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def emit_change(
 def emit_removal(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
-    """Prints a removal, and warns on standard error of the roles that `document["name"]` keeps."""
+    """Prints a removal, and warns of the roles that the user or group `document["name"]` keeps."""
     left = {
         "remaining": [grant_document(grant) for grant in change.remaining],
         "remaining_count": change.remaining_count,
@@ -45,7 +45,7 @@ def note_remaining(change: AccessChange, name: str) -> None:
 
 
 def grant_document(grant: Grant) -> dict[str, str]:
-    """A grant as JSON and YAML show it."""
+    """Converts a grant to a dict for JSON and YAML output."""
     return {"name": grant.subject, "role": grant.role, "path": grant.path}
 
 
@@ -58,7 +58,7 @@ def note_behind(change: AccessChange) -> None:
 
 
 def emit_token(document: Mapping[str, Any], output: str, sentence: str) -> None:
-    """Prints a document with a new `token`. As a table, standard output gets only the token."""
+    """Prints a result that has a new `token`. As a table, standard output gets only the token."""
     emit_done(document, output, document["token"])
     if output == "table":
         note(sentence)

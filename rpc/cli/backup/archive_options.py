@@ -1,4 +1,4 @@
-"""How a command finds and opens an archive: its options, its scratch folder and its errors."""
+"""The options that locate a backup archive, and helpers that open it and report its errors."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class ArchiveOptions:
 
 
 def may_pass(error: Exception) -> bool:
-    """Whether "try again later" is good advice."""
+    """Returns whether an archive's error is temporary, so that a later retry may succeed."""
     return isinstance(error, Unavailable) and not isinstance(error, ArchiveRefused)
 
 

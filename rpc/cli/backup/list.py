@@ -1,4 +1,4 @@
-"""`quorepo backup list`: the moments and the repositories that an archive has."""
+"""`quorepo backup list`: shows the times and the repositories that can be restored."""
 
 from __future__ import annotations
 

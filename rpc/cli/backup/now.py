@@ -1,4 +1,4 @@
-"""`quorepo backup now`: waits until the archive has everything."""
+"""`quorepo backup now`: waits until the archive has all acknowledged writes."""
 
 from __future__ import annotations
 

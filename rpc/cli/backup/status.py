@@ -38,7 +38,7 @@ def command(settings: Settings) -> None:
 
 
 def backup_document(status: BackupStatus) -> dict[str, Any]:
-    """The status as `-o json` shows it. A figure that is not known is null."""
+    """Converts the backup's status to a dict for `-o json`. A figure that is not known is null."""
 
     def plain(value: Any) -> Any:
         if isinstance(value, datetime):

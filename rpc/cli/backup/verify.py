@@ -1,4 +1,4 @@
-"""`quorepo backup verify`: a trial restore."""
+"""`quorepo backup verify`: tests the backup by restoring it into a scratch folder."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`quorepo cluster debug-bundle`: one file, without secrets, for diagnosing a problem remotely.
 
-Owns what goes in and what is taken out. Every text passes `Scrubber` before it is written.
+Every text passes `Scrubber` before it is written.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`quorepo cluster rewind-time`: sets log time back after the clocks were ahead."""
+"""`quorepo cluster rewind-time`: resets the Raft log's timestamps after the clocks were ahead."""
 
 from __future__ import annotations
 

@@ -122,6 +122,7 @@ def after_claim() -> Iterator[None]:
 
 
 def takeover_settings(node: NodeConfig, cause: str, flags: Mapping[str, bool]) -> TakeoverSettings:
+    """Builds a takeover's settings from the node's configuration and the command's flags."""
     from quorepo.cluster.backup.site.takeover import TakeoverSettings
     from quorepo.rpc.config.shared_keys import safeguards_of
     from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
@@ -162,7 +163,7 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
 
 
 def laxer_lines(report: Report) -> list[str]:
-    """Formats the settings of the old cluster that the configuration lacks."""
+    """Formats a line for each setting in which the old cluster was stricter than this node."""
     from quorepo.cluster.backup.restore.former_safeguards import setting_lines
 
     lines = setting_lines(report.get("laxer_settings", {}))  # an older release's report has none
@@ -234,6 +235,7 @@ def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
 
 
 def lost_line(after: str, *, is_whole: bool) -> str:
+    """Returns the line that warns of lost pushes. `is_whole`: nothing older is missing."""
     named = "only" if is_whole else "the entries and packs that are named above, and"
     return f"lost: {named} what was pushed after {after}, if anything was"
 
@@ -267,6 +269,7 @@ def _fence_lines(report: Report, node: NodeConfig) -> list[str]:
 
 
 def access_line(as_of_ms: int) -> str:
+    """Returns the line that warns that revocations after a time are undone."""
     return (
         f"users, grants and revocations are as of {iso_time(as_of_ms)}: tokens, keys and "
         "grants that were revoked later work again, so revoke them again"
@@ -305,6 +308,7 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
 
 
 def iso_time(time_ms: int) -> str:
+    """Formats a Unix time as ISO 8601 in UTC; 0 becomes "its beginning"."""
     if not time_ms:
         return "its beginning"
     moment = datetime.datetime.fromtimestamp(time_ms / 1000, datetime.UTC)

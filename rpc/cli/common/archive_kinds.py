@@ -1,4 +1,4 @@
-"""The format that the name of an archive file asks for, as with `git archive -o`."""
+"""Chooses an archive's format by the output file's extension, as `git archive -o` does."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _ENDINGS = {*_KINDS, "7z", "bz2", "lz", "lz4", "lzma", "rar", "tbz", "tbz2", "tx
 
 
 def kind_of(file: str, kinds: Collection[ArchiveKind]) -> ArchiveKind:
-    """Returns the one of `kinds` that a file name's extension asks for; by default tar.gz.
+    """Returns the format that a file name's extension stands for; by default tar.gz.
 
     Raises:
-        Failure: the name asks for another format.
+        Failure: that format is not one of `kinds`.
     """
     _, dot, ending = file.lower().rpartition(".")
     kind = _KINDS.get(ending) if dot and ending in _ENDINGS else "tar.gz"

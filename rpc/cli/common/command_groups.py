@@ -1,8 +1,4 @@
-"""Groups of commands: they know the verbs of other tools, suggest the nearest name for an unknown
-command, and import lazily.
-
-Must not know any command.
-"""
+"""Click groups that accept aliases, suggest a command after a typo, and import commands lazily."""
 
 from __future__ import annotations
 
@@ -39,6 +35,7 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolves aliases and `help`. Raises UsageError with a hint for an unknown name."""
         name = self._own_name(ctx, args[0])
         args = [name, *args[1:]]
         if (
@@ -54,6 +51,7 @@ class CommandGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands in the help, each with its whole first sentence."""
         # click would cut a sentence at the line's end, where a warning may stand.
         rows = [(name, one.get_short_help_str(sys.maxsize)) for name, one in self._listed(ctx)]
         with formatter.section("Commands"):
@@ -121,9 +119,11 @@ class LazyGroup(CommandGroup):
         self._headings = headings or {"Commands": tuple(lazy)}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
+        """Returns the commands' names without importing them."""
         return list(self._lazy)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Imports a command's module, and returns the command; None for an unknown name."""
         if cmd_name not in self._lazy:
             return None
         module = importlib.import_module(self._lazy[cmd_name][0])
@@ -131,6 +131,7 @@ class LazyGroup(CommandGroup):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands in the help under their headings, without importing them."""
         width = max(map(len, self._lazy))  # click would align each section by itself
         for heading, names in self._headings.items():
             with formatter.section(heading):

@@ -1,7 +1,7 @@
-"""The file of contexts: which clusters this user knows, and which one commands talk to.
+"""Reads and writes the user's contexts, which are named connection settings for clusters.
 
-Owns `$XDG_CONFIG_HOME/quorepo/contexts.json` (mode 0600, written atomically). A context names files
-of a token and of a CA; the token itself is never stored. Must not know any command.
+They are in `$XDG_CONFIG_HOME/quorepo/contexts.json` (mode 0600, written atomically). A context
+names files of a token and of a CA; the token itself is never stored.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Contexts:
 
 
 def contexts_path() -> Path:
-    """Where the file is, whether it exists or not."""
+    """Returns the path of `contexts.json`, which need not exist."""
     base = os.environ.get("XDG_CONFIG_HOME", "")
     folder = Path(base) if Path(base).is_absolute() else Path.home() / ".config"
     return folder / "quorepo" / "contexts.json"
@@ -119,7 +119,7 @@ def logins_path() -> Path:
 
 
 def load_contexts() -> Contexts:
-    """All contexts; none when the file is not there.
+    """Reads all contexts; none if the file is missing.
 
     Raises:
         Failure: the file can't be read or is not what `save` writes.

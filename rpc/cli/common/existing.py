@@ -1,4 +1,4 @@
-"""`--exist-ok`: creates a thing unless it exists with the same settings. Knows no command."""
+"""Implements `--exist-ok`, which makes a creation idempotent if the settings are the same."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def create_or_find[Made, Found](
     create: Callable[[], Made],
     find: Callable[[], Iterable[tuple[Found, Comparison]]],
 ) -> tuple[Made | Found, bool]:
-    """Returns the new or the existing thing, and whether it existed.
+    """Creates a resource or, with `exist_ok`, finds an equal one; also returns whether it existed.
 
     `find` yields the candidates. If a concurrent command wins, `create` must raise AlreadyExists.
 
     Raises:
-        Failure: the thing exists only with other settings.
+        Failure: it already exists with other settings.
     """
     from quorepo import errors
 
@@ -89,7 +89,7 @@ def _shown(value: object) -> str:
 def lifetimes(
     start: datetime, end: datetime | None, requested_s: float | None, *, slack_s: float
 ) -> tuple[object, object]:
-    """Returns a stored and a requested lifetime, which are equal if they are within `slack_s`."""
+    """Returns a stored and a requested lifetime to compare, made equal if within `slack_s`."""
     stored_s = round((end - start).total_seconds()) if end else None
     if stored_s is not None and requested_s and abs(stored_s - requested_s) <= slack_s:
         return requested_s, requested_s
@@ -97,7 +97,7 @@ def lifetimes(
 
 
 def ref_globs(patterns: Iterable[str]) -> set[str]:
-    """Returns ref patterns in one spelling: as globs of full names."""
+    """Normalizes ref patterns for comparison, as globs of full names."""
     from quorepo.rpc.edge.access.ref_patterns import globs_of
 
     globs = {glob.replace("**", "*") for one in patterns for glob in globs_of(one, with_tags=True)}
@@ -105,7 +105,7 @@ def ref_globs(patterns: Iterable[str]) -> set[str]:
 
 
 def plain_url(url: str) -> str:
-    """Returns a URL in one spelling, and without its query, which may be secret."""
+    """Normalizes a URL for comparison, and drops its query, which may be secret."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -117,7 +117,7 @@ def plain_url(url: str) -> str:
 
 
 def is_on(path: str, listed: str) -> bool:
-    """Returns whether an entry of the listing of `path` is on that path, and not below it."""
+    """Returns whether the `listed` path is exactly `path` once normalized, and not below it."""
     from quorepo.rpc.edge.request.rights import normalize_scope
 
     return listed == normalize_scope(path)

@@ -1,6 +1,6 @@
-"""How a command fails: the cause, whether anything was changed, the next step and the exit code.
+"""The errors that end a command, with their cause, next step and exit code.
 
-Owns the exit codes of client commands (docs/cli.md). Must not know any command.
+Each says whether anything was changed. docs/cli.md lists the exit codes.
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ class Failure(click.ClickException):
         return self.cause + without_conclusion(self._ending)  # a node may have added advice
 
     def show(self, file: IO[Any] | None = None) -> None:
+        """Prints the message and the next step on standard error."""
         click.echo(visible(f"quorepo: {self.message}"), file=file, err=True)
         if self.next_step:
             click.echo(visible(f"next: {self.next_step}"), file=file, err=True)
@@ -104,5 +105,6 @@ class ReadCommand(click.Command):
     """
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Runs the command, and removes "nothing was changed" from its failures."""
         with only_reading():
             return super().invoke(ctx)

@@ -1,6 +1,6 @@
 """A public OpenID Connect client: the device flow (RFC 8628), refresh, and revocation (RFC 7009).
 
-Must not know where tokens are saved. It checks no signature, because the cluster does.
+It checks no signature, because the cluster does.
 """
 
 from __future__ import annotations

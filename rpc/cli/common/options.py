@@ -52,7 +52,7 @@ class Settings:
 
     @property
     def endpoint(self) -> str:
-        """The endpoints as messages name them."""
+        """The endpoints joined with commas, for messages."""
         return ", ".join(self.endpoints)
 
     def token(self) -> str:
@@ -77,7 +77,7 @@ class Settings:
         return token
 
     def ca_pem(self) -> bytes | None:
-        """The CA certificates to connect with; None: without TLS.
+        """Returns the CA certificates to connect with; None for a connection without TLS.
 
         Raises:
             Failure: the file can't be read.
@@ -200,7 +200,7 @@ def common_options(
 
 
 def addresses(endpoints: Iterable[str]) -> tuple[str, ...]:
-    """`HOST:PORT` of endpoints as the user wrote them.
+    """Normalizes the user's endpoints to `HOST:PORT`, without duplicates.
 
     Raises:
         Failure: an endpoint is not valid.

@@ -37,7 +37,7 @@ _ESCAPED = {
 
 
 def visible(text: str) -> str:
-    """The text with its control characters escaped, but for newline and tab."""
+    """Escapes a text's control characters, except newline and tab."""
     return text.translate(_ESCAPED)
 
 
@@ -62,7 +62,10 @@ def emit(document: Any, output: str, as_table: Callable[[], None]) -> None:
 
 
 def emit_one(document: Mapping[str, Any], output: str) -> None:
-    """Prints one document. The table format has a line for each key and its value."""
+    """Prints one record in the format of `-o`.
+
+    The table format has a line for each key and its value.
+    """
 
     def lines() -> None:
         width = max(map(len, document), default=0)
@@ -78,7 +81,7 @@ def emit_done(document: Mapping[str, Any], output: str, sentence: str) -> None:
 
 
 def note(text: str) -> None:
-    """Says something beside the result, on standard error."""
+    """Prints a message on standard error."""
     click.echo(visible(text), err=True)
 
 
@@ -119,7 +122,7 @@ def print_yaml(value: Any) -> None:
 
 
 def console(*, stderr: bool = False) -> Console:
-    """A console of rich on standard output or standard error; it honours NO_COLOR."""
+    """Returns a rich console on standard output or standard error; it honours NO_COLOR."""
     from rich.console import Console
 
     stream = sys.stderr if stderr else sys.stdout
@@ -179,5 +182,5 @@ def moment(value: datetime) -> str:
 
 
 def text(value: bytes | str) -> str:
-    """A name or message as it is printed; what is not UTF-8 is escaped."""
+    """Decodes a name or message for printing, and escapes invalid UTF-8."""
     return value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")

@@ -1,7 +1,4 @@
-"""Progress on standard error: a bar on a terminal, otherwise an occasional line.
-
-Must not know which work it reports on.
-"""
+"""Progress on standard error: a bar on a terminal, otherwise an occasional line."""
 
 from __future__ import annotations
 

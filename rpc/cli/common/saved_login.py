@@ -57,7 +57,10 @@ class SavedLogin:
         return not self.client_id or self.issued_s <= time.time() < self.refresh_s
 
     def accept(self, tokens: dict[str, Any]) -> None:
-        """Takes the tokens of a provider's answer. Raises Failure if it has no ID token."""
+        """Stores the tokens from an OpenID Connect provider's response.
+
+        Raises Failure if it has no ID token.
+        """
         from quorepo.rpc.cli.common.oidc import lifetime_s
 
         # First, because the old refresh token may be spent even if the rest is unusable.
@@ -117,7 +120,7 @@ def current_token(path: Path) -> str:
 
 
 def make_refresh_due(path: Path, is_refused: Callable[[str], bool]) -> None:
-    """Lets the next use refresh a refused token, unless it was already replaced.
+    """Marks a refused token for refresh at its next use, unless it was already replaced.
 
     Raises LoginError or OSError.
     """

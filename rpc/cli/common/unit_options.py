@@ -1,4 +1,4 @@
-"""The types of the options that take a length of time or a size."""
+"""Click types for options that take a duration or a size."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in olde
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
+        """Parses the value into seconds, and checks its bounds."""
         text = str(value).strip()
         if self._or_never and text.lower() in ("never", "inf", "infinity"):
             return math.inf
@@ -84,12 +85,12 @@ TIMEOUT = Duration(min_s=0.1, max_s=100 * 365 * DAY_S)
 
 
 def is_bare_number(length: str) -> bool:
-    """Whether a valid length of time has no unit."""
+    """Returns whether a valid duration has no unit."""
     return not length.rstrip(" ,.")[-1:].isalpha()
 
 
 def duration_text(length_s: float) -> str:
-    """A length of time in the largest unit that divides it."""
+    """Formats a duration in the largest unit that divides it, such as `2h`."""
     for unit, unit_s in (("d", DAY_S), ("h", 3600), ("min", 60)):
         if length_s and not length_s % unit_s:
             return f"{length_s / unit_s:.0f}{unit}"
@@ -104,6 +105,7 @@ class Size(click.ParamType):  # type: ignore[type-arg] # not generic in older cl
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
+        """Parses the value into bytes, and checks its bounds."""
         try:
             size_bytes = parse_bytes(str(value))
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""The folder of a demo: configuration, secrets and data of every node, and where each one listens.
+"""Creates a demo's folder, with each node's configuration, secrets and listen addresses.
 
     D/layout.json                 how many nodes, which base port, ephemeral or not; never changes
     D/config/<node>.toml          written at every start, for two nodes more than are started
@@ -7,8 +7,6 @@
     D/secrets/ca.*, <node>.*      the CA and the certificates of the nodes, likewise
     D/<node>/                     the node's data directory
     D/logs/<node>.log, D/run/<node>.pid, D/demo.json
-
-Owns these names and what is written at first. Must not start or stop anything.
 """
 
 from __future__ import annotations
@@ -70,22 +68,27 @@ class DemoNode:
 
     @property
     def http(self) -> str:
+        """The address of git over HTTP."""
         return f"{_HOST}:{self.first_port}"
 
     @property
     def grpc(self) -> str:
+        """The address of the gRPC API."""
         return f"{_HOST}:{self.first_port + 1}"
 
     @property
     def metrics(self) -> str:
+        """The address of /metrics."""
         return f"{_HOST}:{self.first_port + 2}"
 
     @property
     def peer(self) -> str:
+        """The address that other nodes connect to."""
         return f"{_HOST}:{self.first_port + 3}"
 
     @property
     def ssh(self) -> str:
+        """The address of git over SSH."""
         return f"{_HOST}:{self.first_port + _LAST_PORT}"
 
     @property
@@ -160,7 +163,7 @@ class DemoLayout:
         write_durably(self.json_path, (json.dumps(content, indent=2) + "\n").encode(), 0o600)
 
     def remove_data(self) -> None:
-        """Removes what an ephemeral demo leaves; the logs too."""
+        """Removes the whole demo folder, including the logs."""
         shutil.rmtree(self.root, ignore_errors=True)
 
 
@@ -174,7 +177,7 @@ def prepare(
     overrides: Sequence[str] = (),
     ssh_key: str | bytes | None = None,
 ) -> DemoLayout:
-    """Makes a demo folder ready to start from, or finds the one that is there.
+    """Creates or reuses a demo folder, and writes the nodes' configuration files.
 
     Args:
         root: The folder; made when missing.
@@ -186,7 +189,7 @@ def prepare(
         ssh_key: A `.pub` file's key, which may do everything over SSH; None: SSH is not served.
 
     Raises:
-        ConfigError: an override cannot be, the folder belongs to a demo of another shape, or holds
+        ConfigError: an override is invalid; the folder belongs to a different demo, or holds
             something else; `ssh_key` is no public key.
     """
     is_chosen = any(one.partition("=")[0].strip() == _UNENCRYPTED for one in overrides)

@@ -1,7 +1,4 @@
-"""What the demo prints once it is ready: things to try, each a line to copy and paste.
-
-Owns the words only.
-"""
+"""The instructions that the demo prints once it is ready, with commands to copy and paste."""
 
 from __future__ import annotations
 
@@ -168,7 +165,7 @@ def _add_a_node(layout: DemoLayout, command: str, added: Collection[str]) -> str
 
 
 def quorepo_command() -> str:
-    """How to call this very program from the shell that the demo runs in."""
+    """Returns the shell command that runs this installation of quorepo."""
     script = Path(sys.executable).parent / "quorepo"
     found = shutil.which("quorepo")
     if found is not None and Path(found) == script:

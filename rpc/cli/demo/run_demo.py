@@ -1,9 +1,8 @@
 """Starts the nodes of a demo, waits until they serve, watches them, and stops all of them.
 
-Owns the life of the demo. Every node is a session of its own, so that a Ctrl-C reaches the demo
-alone, which then stops the nodes in order. A node that ends is reported and never started again:
-killing a node is what the demo is for. A node that a user started again by hand is found by its pid
-file and stopped too.
+Each node runs in its own POSIX session, so that a Ctrl-C reaches the demo alone, which then stops
+the nodes in order. A node that ends is reported and never started again: killing a node is what the
+demo is for. A node that a user started again by hand is found by its pid file and stopped too.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def run_demo(
         0 when it was told to stop.
 
     Raises:
-        ConfigError: ports are taken, or the demo or a node of it runs already; nothing was started.
+        ConfigError: ports are taken, or the demo or a node of it is running; nothing was started.
         Unavailable: the nodes did not become ready; all were stopped again.
     """
     with _lock(layout.root):

@@ -1,1 +1,1 @@
-"""`quorepo doctor`: is this machine fit to run its node, and can the nodes hear each other?"""
+"""`quorepo doctor`: checks that this machine can run its node, and that nodes reach each other."""

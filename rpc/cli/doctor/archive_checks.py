@@ -1,4 +1,7 @@
-"""The doctor's checks of the backup's archive and of the tier. They only read."""
+"""The doctor's checks of object storage: the backup's archive, and the tier for cold packs.
+
+They only read.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,10 @@ def _of_owner(machine: Machine) -> Finding:
 
 
 def check_tier(machine: Machine) -> Iterator[Finding]:
-    """Whether this node can read a tier. `quorepo cluster health` tells if it is the right one."""
+    """Checks that this node can read the store at tier.url.
+
+    `quorepo cluster health` checks that it is the right one.
+    """
     from quorepo.cluster.backup.archive.bucket import Bucket
     from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
     from quorepo.cluster.backup.archive.tier_store import ID, TierStore

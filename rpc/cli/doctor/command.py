@@ -1,4 +1,4 @@
-"""`quorepo doctor`: is this machine fit to run its node, and can the nodes hear each other?"""
+"""`quorepo doctor`: its options, its output and its exit code."""
 
 from __future__ import annotations
 

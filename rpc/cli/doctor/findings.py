@@ -1,6 +1,6 @@
 """The result type of `quorepo doctor`'s checks, and the input that they share.
 
-Owns the numbers, which stay: runbooks name them. Must not know how anything is checked.
+The checks' numbers never change, because runbooks name them.
 """
 
 from __future__ import annotations
@@ -75,4 +75,5 @@ class Machine:
 
     @property
     def running(self) -> bool:
+        """Whether the node's core process is running."""
         return self.core_pid is not None

@@ -1,4 +1,4 @@
-"""Checks the compiled libraries that a node can run without, where they have no wheels."""
+"""Checks that the optional compiled libraries are installed; some platforms have no wheels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The order of the doctor's checks. A failing check does not stop the others."""
+"""Runs the doctor's checks in order. A failing check does not stop the others."""
 
 from __future__ import annotations
 

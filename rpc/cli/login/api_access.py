@@ -26,7 +26,7 @@ from quorepo.rpc.common.tokens import LOGIN_PATH, SHORT_HEADER_CHARACTERS
 
 
 class Accepted(NamedTuple):
-    """The cluster's answer to a valid token, and the API endpoints to save."""
+    """The user that a valid token identifies, and the API endpoints to save."""
 
     actor: str
     label: str

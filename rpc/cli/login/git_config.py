@@ -1,4 +1,4 @@
-"""git's settings for one cluster's URLs.
+"""Writes and removes git's credential helper and CA settings for one cluster's URLs.
 
 They are in a file that the global configuration includes, so no setting of the user is overwritten.
 """

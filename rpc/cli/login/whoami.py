@@ -1,4 +1,4 @@
-"""`quorepo whoami`: who the cluster takes the caller for."""
+"""`quorepo whoami`: shows the identity that the caller's token authenticates."""
 
 from __future__ import annotations
 

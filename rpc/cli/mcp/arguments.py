@@ -1,4 +1,4 @@
-"""Fits the tools' arguments to what hosts accept and models send. Must not know the API."""
+"""Simplifies the tools' JSON schemas for MCP hosts, and normalizes the arguments of models."""
 
 import json
 import re
@@ -25,7 +25,7 @@ def plain_schema(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[st
 
 
 def normalized(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Returns the arguments without those that stand for a default, and with plain paths."""
+    """Drops the arguments that mean "default", and strips a leading `/` or `./` from paths."""
     given = {name: value for name, value in arguments.items() if value is not None}
     # An empty expected_oid is not among these: it says that the branch must not exist.
     for name in ("revision", "request_id", "paths", "resolutions"):

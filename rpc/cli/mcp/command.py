@@ -1,4 +1,7 @@
-"""`quorepo mcp`: the command. It imports the optional SDK only when it runs."""
+"""`quorepo mcp`: starts the MCP server on standard input and output.
+
+It imports the optional SDK only when it runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns an agent's changes to files into their new contents. Must not know the API."""
+"""Turns an agent's changes to files into their new contents."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Literal

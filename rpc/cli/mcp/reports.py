@@ -1,4 +1,7 @@
-"""Tells an agent what a write did, or where a merge conflicts. Changes nothing."""
+"""Builds the results of the MCP tools that write: the changed files, or a merge's conflicts.
+
+Changes nothing.
+"""
 
 import io
 import re
@@ -17,13 +20,13 @@ _UNCOUNTED = "the write succeeded, but its changes could not be counted"
 
 
 def committed(client: Client, repository: str, made: CommitResult) -> Answer:
-    """Returns the answer for a new commit."""
+    """Returns the tool's result for a new commit: its id and its changed files."""
     files = changed_files(client, repository, "", made.commit_oid, *made.warnings)
     return {"commit": made.commit_oid, "branch_created": made.branch_created, **files}
 
 
 def merged(client: Client, repository: str, branch: str, made: MergeResult) -> Answer:
-    """Returns the answer for a merge."""
+    """Returns the tool's result for a merge: the commit, the outcome and the changed files."""
     answer: Answer = {"commit": made.commit_oid, "outcome": made.outcome}
     base = made.commit_oid if made.outcome == "up_to_date" else ""
     if made.outcome == "fast_forward":
@@ -69,7 +72,7 @@ def changed_files(client: Client, repository: str, base: str, head: str, *known:
 
 
 def conflict_lines(conflicts: Sequence[Conflict]) -> str:
-    """Returns the marked lines of the conflicts, as many as fit into an answer."""
+    """Returns the conflicts' lines with conflict markers, truncated to fit into a tool's result."""
     text = "".join(part for conflict in conflicts for part in _marked(conflict))
     if len(text) > _CONFLICT_CHARACTERS_MAX:
         return text[:_CONFLICT_CHARACTERS_MAX] + "[cut; diff shows the changes of each side]"

@@ -1,7 +1,4 @@
-"""The steps that all membership commands share: show the plan, confirm, wait for the change.
-
-Owns how a plan and a change look. Must not know which command it is.
-"""
+"""The steps that all membership commands share: show the plan, confirm, wait for the change."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ _CONFIGURATIONS_ASKED = 1000  # all that are remembered: the newest of each grou
 
 
 def plan_document(plan: Any) -> dict[str, Any]:
-    """A MembershipPlan as `-o json` prints it."""
+    """Converts a MembershipPlan to a dict for `-o json`."""
     return {
         "action": plan.action,
         "node": plan.node,
@@ -49,7 +46,7 @@ def plan_document(plan: Any) -> dict[str, Any]:
 
 
 def change_document(change: Any) -> dict[str, Any]:
-    """A MembershipChange as `-o json` prints it."""
+    """Converts a MembershipChange to a dict for `-o json`."""
     from quorepo.v1 import cluster_pb2
 
     state = cluster_pb2.MembershipChangeState.Name(change.state)
@@ -66,7 +63,7 @@ def change_document(change: Any) -> dict[str, Any]:
 
 
 def show_plan(plan: Any) -> None:
-    """Prints a possible plan's quorum arithmetic, steps and warnings on standard error."""
+    """Prints a plan's effect on each quorum, its steps and its warnings on standard error."""
     for group in plan.groups:
         click.echo(f"group {group.group}: {group.arithmetic}", err=True)
     for number, text in enumerate(plan.steps, start=1):
@@ -76,8 +73,10 @@ def show_plan(plan: Any) -> None:
 
 
 def refuse_impossible(plan: Any) -> None:
-    """Raises Failure for what can't be done, not even with --force. Comes before the plan is shown:
-    there is none for a name that is wrong."""
+    """Raises Failure if a membership change is impossible, even with --force.
+
+    Call it before `show_plan`, because there is no plan for an unknown node.
+    """
     if plan.impossible:
         no_majority = any(group.before.tolerates < 0 for group in plan.groups)
         raise Failure(

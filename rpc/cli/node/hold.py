@@ -1,4 +1,4 @@
-"""`quorepo node hold`: keeps a node from starting, where nobody can stop a single node."""
+"""`quorepo node hold`: keeps a node from starting, where single nodes cannot be stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The repositories of an archive at one moment. It reads rows only, and no pack."""
+"""Reads the repositories of a backup archive as they were at one point in time.
+
+It reads rows only, and no pack.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +41,14 @@ class ArchivedRepository:
 
     @property
     def object_format(self) -> ObjectFormat:
+        """The hash algorithm: SHA-1 or SHA-256."""
         found = object_format_of(self.row.shown_format)
         assert found is not None, "apply refuses other formats"
         return found
 
     @property
     def detached_head(self) -> str:
+        """The commit id of a detached HEAD; otherwise empty."""
         return (self.row.detached_head or b"").hex()
 
     @property
@@ -52,14 +57,17 @@ class ArchivedRepository:
         return self.detached_head.encode() or self.row.head
 
     def refs(self) -> dict[bytes, str]:
+        """Returns the object id of each ref, by name."""
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
     def access_left_behind(
         self, new_path: str, kept: Mapping[str, str], moved: Mapping[str, Container[str]]
     ) -> list[str]:
-        """Lists the repository's grants, rules and callbacks that would not cover `new_path`,
-        except the roles that are `kept`, and by folder those that have `moved` there."""
+        """Lists the repository's grants, rules and callbacks that would not apply at `new_path`.
+
+        It omits the roles that are `kept`, and, for each folder, what has `moved` there.
+        """
         state, own = self.directory.state, self.row.repository_id
         granted = {f"grant {role} for {subject}" for subject, role in kept.items()}
         return [
@@ -106,7 +114,7 @@ class ArchivedState:
         return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
 
     def group(self, number: int) -> Rebuilt:
-        """The group's state, even if the archive lacks some of its entries."""
+        """Returns a Raft group's state, even if the archive lacks some of its log entries."""
         if number not in self._groups:
             log = ArchivedLog(self.archive, self.timeline, number)
             rebuilt = rebuild(log, Path(tempfile.mkdtemp(dir=self.scratch)), self.moment)
@@ -114,10 +122,14 @@ class ArchivedState:
         return self._groups[number]
 
     def all_groups(self) -> list[Rebuilt]:
+        """Returns the state of every Raft group, as `group` does."""
         return [self.group(number) for number in groups_of(self.archive, self.timeline)]
 
     def whole_group(self, number: int) -> Rebuilt:
-        """Returns a group's state. Raises ArchiveDamaged if it lacks entries before the moment."""
+        """Returns a Raft group's state.
+
+        Raises ArchiveDamaged if it lacks entries before the moment.
+        """
         if not self.group(number).missing:
             return self.group(number)
         broken = [group for group in self.all_groups() if group.missing]
@@ -130,7 +142,7 @@ class ArchivedState:
         raise ArchiveDamaged(f"the archive is incomplete: {causes}", next_step=step)
 
     def repositories(self, path: str, *, is_prefix: bool = False) -> list[ArchivedRepository]:
-        """The repository with this path, or all at and below a prefix such as `team/`.
+        """Returns the repository with this path, or all at and below a prefix such as `team/`.
 
         A repository needs both its path and its living row. So a creation that the moment cuts in
         two has not happened, and such a deletion has.

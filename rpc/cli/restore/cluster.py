@@ -1,4 +1,4 @@
-"""`quorepo restore` without a repository: everything, into the data directory of a stopped node."""
+"""Restores a whole cluster from the backup into the data directory of a stopped node."""
 
 from __future__ import annotations
 
@@ -98,7 +98,10 @@ def restore_cluster(
 
 
 def restore_demo(options: RestoreOptions, config: Path) -> None:
-    """Fills the first node of a new demo, and only reads the archive. Raises Failure."""
+    """Restores the backup into a new demo's first node, without writing to the archive.
+
+    Raises Failure.
+    """
 
     def consent(plan: Report) -> None:
         if plan["supersedes"]:

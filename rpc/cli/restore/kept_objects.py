@@ -1,4 +1,4 @@
-"""Checks the objects that a restore leaves in place.
+"""Checks that the objects which a restore does not upload again are really in the cluster.
 
 A plan assumes that a stored object brings all that it refers to. That is false once a pack is lost,
 and a push cannot fill the gap, because it sends only what changed refs need.

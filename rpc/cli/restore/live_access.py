@@ -20,7 +20,10 @@ _Roles = dict[str, dict[str, str]]  # by path and subject
 
 @dataclasses.dataclass
 class LiveAccess:
-    """What the caller can see of the cluster. Each listing is read once for all repositories."""
+    """Reads the running cluster's paths and grants, as far as the caller may see them.
+
+    Each listing is read once for all repositories.
+    """
 
     client: Client
     _listings: dict[str, _Roles | None] = dataclasses.field(default_factory=dict)
@@ -61,7 +64,10 @@ class LiveAccess:
 
 
 def restrict(client: Client, plan: Plan, path: str) -> None:
-    """Writes the plan's restrictions on the unfinished copy at `path`. Raises if one fails."""
+    """Sets the grants that limit access to a restored copy, at its temporary `path`.
+
+    Raises if one fails.
+    """
     for subject, role in sorted(plan.restrictions.items()):
         try:
             if why := _lower(client, subject, role, path):

@@ -11,6 +11,7 @@ _BATCH_MAX = 1000
 
 
 def live_repository(client: Client, path: str) -> Repository | None:
+    """Returns the repository at a path; None if there is none."""
     try:
         return client.repositories.get(path)
     except errors.NotFound:
@@ -18,6 +19,7 @@ def live_repository(client: Client, path: str) -> Repository | None:
 
 
 def live_refs(client: Client, path: str) -> dict[bytes, str]:
+    """Returns the object id of each ref, by name."""
     return {ref.name: ref.oid for ref in client.refs.list(path)}
 
 
@@ -49,7 +51,7 @@ def lacking_objects(client: Client, path: str, oids: Iterable[str]) -> set[str]:
 
 
 def in_batches[T](call: Callable[[Sequence[T]], object], items: Sequence[T]) -> None:
-    """Halves the batches until they fit the node's limits, which a client cannot read."""
+    """Calls `call` with batches of `items`, and halves their size when the node reports a limit."""
     done, size = 0, min(len(items), _BATCH_MAX)
     while done < len(items):
         try:

@@ -1,4 +1,6 @@
-"""Finds the refusals that a plan would meet, before anything is fetched. It changes nothing.
+"""Predicts whether the cluster would refuse a restore, before anything is downloaded.
+
+It changes nothing.
 
 The node decides. So a plan is refused here only if the node's refusal is certain. A restriction
 that depends on the objects, or on something that the caller may not see, is noted as not checked.
@@ -46,7 +48,7 @@ class Refusals:
     _added: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
 
     def check(self, plan: Plan) -> None:
-        """Adds to the plan's cautions what only the node can check.
+        """Raises if the node would refuse the plan; adds cautions for what cannot be predicted.
 
         Raises Failure for a refusal, InvalidArgument for a path that is too long, and ApiError.
         """

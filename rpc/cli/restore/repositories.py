@@ -1,4 +1,4 @@
-"""`quorepo restore --repository|--below`: the plan, the question and the report."""
+"""`quorepo restore --repository|--below`: shows the plan, asks for confirmation, and restores."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Compares a repository as it was with the running cluster. It changes nothing."""
+"""Plans one repository's restore, by comparing its archived and its current state.
+
+It changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +54,13 @@ class Plan:
     overrides_rules: bool = False  # the rollback asks the node to pass the rules that protect refs
 
     def leave_out(self, subject: str, why: str) -> None:
-        """Drops a restriction, and notes the reason."""
+        """Removes a subject's grant from the plan, and notes why it is not restored."""
         role = self.restrictions.pop(subject)
         self.notes.append(f"not restored: grant {role} for {subject}, because {why}")
 
     @property
     def unfinished_prefix(self) -> str:
-        """The start of the temporary paths of this repository's copies, whatever their moment."""
+        """The prefix of `unfinished_path` that all restores of this repository to `path` share."""
         folder = "".join(self.path.rpartition("/")[:2])
         return f"{folder}.restoring-{_digest(self.former.row.repository_id, self.path)}-"
 
@@ -70,15 +73,17 @@ class Plan:
 
     @property
     def lfs_files(self) -> list[Source]:
+        """The LFS files to download from the archive."""
         return [one for one in self.sources if is_lfs(one.pack)]
 
     @property
     def moves_head(self) -> bool:
+        """Whether the restore changes an existing repository's HEAD."""
         return self.live is not None and head_of(self.live) != self.former.head
 
     @property
     def has_settings(self) -> bool:
-        """Whether the description, the read-only flag and the object format are as they were."""
+        """Whether the live description, read-only flag and object format match the archive's."""
         live, row = self.live, self.former.row
         return (
             live is not None
@@ -88,16 +93,19 @@ class Plan:
 
     @property
     def action(self) -> Literal["create", "update", "none"]:
+        """Whether the restore creates the repository, updates it, or has nothing to do."""
         if self.live is None:
             return "create"
         return "update" if self.changes or self.moves_head or self.lfs_files else "none"
 
     @property
     def fetch_bytes(self) -> int:
+        """The size of all that is downloaded from the archive."""
         return sum(one.pack.pack_bytes + one.pack.index_bytes for one in self.sources)
 
     @property
     def estimated_s(self) -> float:
+        """A rough estimate of the restore's duration."""
         return (
             _CALLS_S * (self.action != "none")
             + self.fetch_bytes / _BYTES_PER_S
@@ -112,6 +120,7 @@ def _digest(*values: object) -> str:
 
 
 def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
+    """Returns a plan with the ref changes, packs and LFS files that make `path` match `former`."""
     live = live_repository(client, path)
     then, now = former.refs(), live_refs(client, path) if live else {}
     changes = [

@@ -64,6 +64,7 @@ class Restorer:
     revision: Revision | None = None  # of the transaction that changed the refs in place
 
     def run(self) -> None:
+        """Creates or updates the repository as the plan says."""
         # Windows deletes no mapped pack. What stays goes with the scratch folder.
         with tempfile.TemporaryDirectory(dir=self.scratch, ignore_cleanup_errors=True) as folder:
             if self.plan.action == "create":
@@ -248,7 +249,7 @@ def _damage(former: ArchivedRepository, lost: Sequence[Fetched]) -> ArchiveDamag
 
 
 def _added_ms(former: ArchivedRepository, digest: bytes) -> int:
-    """When the repository first got the pack; 0 if its history does not tell."""
+    """Returns when the repository first got the pack; 0 if its history does not record that."""
     if oid := lfs_oid(digest):
         return lfs_files_among(former.group.state, former.row.repository_id, [oid])[oid].arrived_ms
     row = former.group.state.execute(

@@ -48,7 +48,7 @@ class _Original:
 
 @dataclasses.dataclass
 class Restrictions:
-    """Adds to the plans of new repositories their restrictions, and notes on access.
+    """Adds to a plan the grants that limit access to a restored copy, and notes on access.
 
     A repository may have been withdrawn later because of what it contained at the restored moment.
     """
@@ -60,7 +60,10 @@ class Restrictions:
     _ends: dict[tuple[int, int], Rebuilt | str] = dataclasses.field(default_factory=dict)
 
     def add_to(self, plan: Plan) -> None:
-        """Fills in one plan. Raises Unavailable if the archive cannot be read now, and ApiError."""
+        """Adds the grants and notes to one plan.
+
+        Raises Unavailable if the archive cannot be read now, and ApiError.
+        """
         state, path, then = self._find_in_archive(plan)
         around = self._grants(state, "", plan.path)  # today's grants on the copy's folders
         target = Place.of(folders_above(plan.path), around)

@@ -124,7 +124,7 @@ def _prefix(folder: str) -> str:
 
 
 def before_revision(latest: ArchivedState, path: str, revision: Revision) -> ArchivedRepository:
-    """The repository just before the change that made the revision."""
+    """Returns the archived repository as it was just before the change that made `revision`."""
     query = "SELECT log_index, time_ms FROM transactions WHERE repository_id = ? AND counter = ?"
     found = [
         (group, row.repository_id, index, time_ms)
@@ -172,7 +172,10 @@ def _timeline_of(group: Rebuilt, index: int) -> int:
 
 
 def absence(archived: ArchivedState, path: str) -> NotFound:
-    """Builds the error for a missing repository. It says when that existed, or its name then."""
+    """Builds the error for a repository that the archive lacks at the chosen time.
+
+    It says when the repository existed, or what it was called then.
+    """
     latest, facts = archived.at(LATEST), []
     step = f"check the path and --timeline; {_IF_RECENT}"
     for _, row in _holders(latest, path):

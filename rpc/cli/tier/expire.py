@@ -1,4 +1,4 @@
-"""`quorepo tier expire`, `forget` and `refill`: the commands that change the store themselves."""
+"""`quorepo tier expire`, `forget` and `refill`: commands that write directly to object storage."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ class Backup:
         self._calls = calls
 
     async def status(self) -> BackupStatus:
-        """How far the archive is behind, and what is wrong with the backup."""
+        """Returns how far the backup is behind, and its problems."""
         answer = await self._calls.unary(pb.GetBackupStatusRequest())
         return taken(BackupStatus, answer.status)
 

@@ -1,7 +1,7 @@
-"""Makes any call of the API from its request alone: the descriptors tell the rest.
+"""Calls any method of the API, which it finds by the request's protobuf type.
 
-Owns what all calls share: the request id, the consistency of a read, the default timeout, and what
-the session learns from an answer. Must not name any method.
+It handles what all calls share: the request id, the consistency of a read, the default timeout, and
+what the session learns from an answer.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Calls:
         requires_revision: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Any]:
-        """Yields the answers of `Transport.stream` to a request whose fields are filled in."""
+        """Yields the responses of `Transport.stream`, without filling in the request's fields."""
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
         attempts.has_callers_revision = requires_revision
@@ -154,8 +154,9 @@ class Calls:
     async def follow(
         self, request: Message, *, timeout_s: float | None = None
     ) -> AsyncGenerator[Any]:
-        """Yields the messages of an endless stream. After a break it continues from the last
-        `cursor`, on any node.
+        """Yields the messages of an endless stream.
+
+        After a disconnect it continues from the last `cursor`, on any node.
 
         Args:
             timeout_s: ends the iteration after so long; None: never.

@@ -106,7 +106,7 @@ class Diffs:
         consistency: Consistency | None = None,
         on_warning: OnWarning | None = None,
     ) -> AsyncIterator[FileChange]:
-        """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
+        """Yields each changed file with its added and deleted lines, like `git diff --numstat`.
 
         Raises:
             CutStream: it arrived incomplete.
@@ -152,7 +152,7 @@ class Diffs:
         consistency: Consistency | None = None,
         on_warning: OnWarning | None = None,
     ) -> Listing[FileChange]:
-        """The changed paths, page by page; lines are not counted."""
+        """Lists the changed paths, without counting lines."""
 
         def rows(answer: pb.ListChangedPathsResponse) -> Iterable[FileChange]:
             _pass_on(answer.warnings, on_warning)
@@ -187,7 +187,7 @@ class Diffs:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> DiffStats:
-        """How many files and lines changed."""
+        """Counts the changed files and lines."""
         request = pb.GetDiffStatsRequest(
             repository=repository,
             range=content_codecs.diff_range(

@@ -1,4 +1,4 @@
-"""`client.events`: every committed change in log order, resumed by itself on another node."""
+"""`client.events`: streams committed changes in log order, and resumes after a failover."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Events:
         ref_prefix: str | bytes = b"",
         timeout_s: float | None = None,
     ) -> AsyncIterator[Event]:
-        """Changes as they are committed, without an end; at least once each.
+        """Yields changes as they are committed, endlessly; each arrives at least once.
 
         Keep the cursor of the last event that was handled and begin with it the next time. A
         stream that breaks continues from the last cursor, on whatever node serves.

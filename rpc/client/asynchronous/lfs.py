@@ -30,7 +30,7 @@ class Lfs:
     def files(
         self, repository: str, *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[LfsFile]:
-        """The files that a repository stores, in the order of their ids; page by page."""
+        """Lists the LFS files that a repository stores, sorted by id."""
         call = PagedCall(
             self._calls,
             pb.ListLfsFilesResponse,
@@ -48,7 +48,7 @@ class Lfs:
         oid_sha256: str,
         timeout_s: float | None = None,
     ) -> None:
-        """Gives a repository the file whose content has this SHA-256, in hex. A retry is harmless.
+        """Uploads an LFS file, whose content must have this SHA-256, in hex. A retry is harmless.
 
         Raises:
             InvalidArgument: the content has another SHA-256; nothing was stored.
@@ -72,7 +72,7 @@ class Lfs:
     def locks(
         self, repository: str, *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[LfsLock]:
-        """The locks of a repository, in the order of their paths; page by page."""
+        """Lists a repository's LFS locks, sorted by path."""
         call = PagedCall(
             self._calls,
             pb.ListLfsLocksResponse,

@@ -1,4 +1,4 @@
-"""The result of every listing: its rows one by one, or its pages with their tokens."""
+"""Pagination: iterates over a listing's rows, or over its pages with their tokens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LATER_PAGE_SIZE = 1000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PagedCall[Answer: Message, Row]:
-    """A method of the API that answers in pages."""
+    """A paginated method of the API."""
 
     calls: Calls
     kind: type[Answer]  # gives `rows` its type
@@ -43,7 +43,7 @@ class PagedCall[Answer: Message, Row]:
             raise codecs.limit_met("the list of changed paths", page.truncated_by)
 
     async def all_rows(self) -> AsyncGenerator[Row]:
-        """The rows of all pages."""
+        """Yields the rows of all pages."""
         async for page in self.pages("", _LATER_PAGE_SIZE):
             for row in page.items:
                 yield row
@@ -57,14 +57,16 @@ class PagedCall[Answer: Message, Row]:
 
 
 class Listing[Row](AsyncGenerator[Row]):
-    """A generator of rows that asks for each page when it gets there."""
+    """A generator of rows that fetches each page on demand."""
 
     def __init__(self, call: PagedCall[Any, Row]) -> None:
         self._call = call
         self._rows = call.all_rows()
 
     def pages(self, token: str | None = None) -> AsyncGenerator[Page[Row]]:
-        """The pages, one call each, however many rows were read. There is at least one page.
+        """Yields the pages, one call each, regardless of the rows already read.
+
+        There is at least one page.
 
         Args:
             token: `next_token` of a page of a listing with the same arguments, from any client;

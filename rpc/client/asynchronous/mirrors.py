@@ -1,4 +1,4 @@
-"""`client.mirrors`: repositories that follow another server, or send to one (docs/mirrors.md)."""
+"""`client.mirrors`: mirrors repositories from or to another git server (docs/mirrors.md)."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ class Mirrors:
         return tuple(taken(Mirror, mirror) for mirror in answer.mirrors)
 
     def list(self, path: str = "/", *, page_size: int = 100) -> Listing[Mirror]:
-        """The mirrors of a repository, or of all below a path."""
+        """Lists the mirrors of a repository, or of all below a path."""
         call = PagedCall(
             self._calls,
             pb.ListMirrorsResponse,

@@ -1,4 +1,4 @@
-"""`client.observation`: what the nodes are doing now."""
+"""`client.observation`: the nodes' running requests and CPU profiles."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Observation:
         self._calls = calls
 
     async def activity(self) -> Activity:
-        """The running requests and the busiest repositories and users of all nodes that answer."""
+        """Returns the reachable nodes' running requests, busiest repositories and users."""
         return taken(Activity, await self._calls.unary(pb.GetActivityRequest()))
 
     async def cancel(self, id: str) -> Cancellation:
-        """Ends a running request, unless it may have changed something.
+        """Cancels a running request, unless it may have changed something.
 
         Raises:
             NotFound: the request has ended.

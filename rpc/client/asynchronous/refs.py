@@ -49,7 +49,7 @@ class Refs:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Ref]:
-        """Refs in order, fetched page by page on demand.
+        """Lists refs in order, fetching pages on demand.
 
         Args:
             pointing_at: only refs that have, or whose tag leads to, what this revision names.
@@ -76,7 +76,7 @@ class Refs:
     async def get(
         self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> Ref:
-        """`HEAD` or a ref by its full name.
+        """Returns `HEAD`, or a ref by its full name.
 
         Raises:
             NotFound
@@ -88,7 +88,7 @@ class Refs:
     async def exists(
         self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> bool:
-        """Whether there is a ref of this full name, or `HEAD` leads to something."""
+        """Returns whether a ref of this full name exists; for `HEAD`, whether it resolves."""
         request = pb.CheckRefExistsRequest(repository=repository, name=codecs.to_bytes(name))
         answer: pb.CheckRefExistsResponse = await self._calls.unary(
             request, consistency=consistency
@@ -98,7 +98,7 @@ class Refs:
     async def default_branch(
         self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
-        """The target of HEAD."""
+        """Returns the branch that HEAD points to."""
         request = pb.GetDefaultBranchRequest(repository=repository)
         answer: pb.GetDefaultBranchResponse = await self._calls.unary(
             request, consistency=consistency
@@ -114,7 +114,7 @@ class Refs:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Ref]:
-        """The refs whose history has a commit, in order of their names, page by page."""
+        """Lists the refs whose history contains a commit, sorted by name."""
         call = PagedCall(
             self._calls,
             pb.ListRefsContainingResponse,
@@ -161,7 +161,7 @@ class Refs:
     async def update_many(
         self, transactions: Sequence[RefTransaction]
     ) -> tuple[RefTransactionOutcome, ...]:
-        """Many transactions of `update` in one call, of one or several repositories.
+        """Runs many transactions of `update` in one call, in one or several repositories.
 
         The transactions are independent, and no order is promised between them. A transaction that
         was refused, or whose outcome is not known, raises nothing: look at `error` of its outcome.
@@ -221,10 +221,10 @@ class Refs:
         consistency: Consistency | None = None,
         mark_forced: bool = False,
     ) -> Listing[RefLogEntry]:
-        """The changes of all refs or of one ref, the newest first. Needs the right to write.
+        """Lists the changes of all refs or of one ref, newest first. Needs the right to write.
 
         Args:
-            mark_forced: tell in `forced` whether a change needed `git push --force`.
+            mark_forced: report in `forced` whether a change needed `git push --force`.
         """
         call = PagedCall(
             self._calls,
@@ -330,7 +330,7 @@ class Refs:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> tuple[str, ...]:
-        """The best common ancestors of two or more commits; none: no common history.
+        """Returns the best common ancestors of two or more commits; empty for unrelated histories.
 
         Args:
             source_repository: another repository, which has the last of `commits`.

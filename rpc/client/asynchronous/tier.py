@@ -20,7 +20,7 @@ class Tier:
         self._calls = calls
 
     async def status(self) -> TierStatus:
-        """How much is stored, and how much waits."""
+        """Returns how much is in object storage, and how much awaits its upload."""
         return taken(TierStatus, (await self._calls.unary(pb.GetTierStatusRequest())).status)
 
     async def enable(self) -> TierStatus:
@@ -28,13 +28,13 @@ class Tier:
         return taken(TierStatus, (await self._calls.unary(pb.EnableTierRequest())).status)
 
     async def evict(self, repository: str, *, timeout_s: float = 600.0) -> list[NodeEviction]:
-        """Stores a repository now, and returns when all reachable nodes have freed its files."""
+        """Uploads a repository now, and waits until all reachable nodes have freed its files."""
         request = pb.EvictRepositoryRequest(repository=repository)
         answer = await self._calls.unary(request, timeout_s=timeout_s)
         return [taken(NodeEviction, node) for node in answer.nodes]
 
     async def files(self, *, page_token: str = "") -> TierFiles:
-        """A page of the files that are stored or wait, for `quorepo tier expire`."""
+        """Returns a page of the files that are uploaded or await it, for `quorepo tier expire`."""
         request = pb.ListTierFilesRequest(page_token=page_token)
         return taken(TierFiles, await self._calls.unary(request))
 

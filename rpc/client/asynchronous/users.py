@@ -66,7 +66,7 @@ class Users:
         return await self._with_new_token(request, token)
 
     async def get(self, user: str) -> User:
-        """One user, with groups, tokens and keys.
+        """Returns one user, with groups, tokens and keys.
 
         Raises:
             NotFound
@@ -75,7 +75,7 @@ class Users:
         return taken(User, await self._calls.unary(request))
 
     def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
-        """All users, or the members of a group, by name and without their tokens and keys."""
+        """Lists all users or a group's members, sorted by name and without tokens and keys."""
         call = PagedCall(
             self._calls,
             pb.ListUsersResponse,
@@ -85,7 +85,10 @@ class Users:
         return Listing(call)
 
     def expiring(self, within_s: float = 14 * 86_400, *, page_size: int = 100) -> Listing[User]:
-        """The enabled users whose tokens or keys expire within this time, each with only those."""
+        """Lists the enabled users with tokens or keys that expire within this time.
+
+        Each has only those tokens and keys.
+        """
         if not within_s > 0:
             raise InvalidArgument.unsent("the time to look ahead must be above 0")
         call = PagedCall(
@@ -97,12 +100,12 @@ class Users:
         return Listing(call)
 
     async def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
-        """Shuts a user out. Tokens, keys and grants stay."""
+        """Blocks a user's access. Tokens, keys and grants stay."""
         request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)
         return await self._change(request)
 
     async def enable(self, user: str, *, request_id: str | None = None) -> AccessChange:
-        """Lets a disabled user in again."""
+        """Re-enables a disabled user."""
         request = pb.DisableUserRequest(
             request_id=codecs.request_uuid(request_id), user=user, enable=True
         )
@@ -122,7 +125,7 @@ class Users:
         never_expires: bool = False,
         request_id: str | None = None,
     ) -> NewCredential:
-        """Gives a user another token. This client makes it and sends only its digest.
+        """Creates another token for a user. This client makes it and sends only its digest.
 
         Args:
             ttl_s: None: a year.
@@ -141,7 +144,7 @@ class Users:
     async def revoke_token(
         self, user: str, token_id: str, *, request_id: str | None = None
     ) -> AccessChange:
-        """Ends a token, the tokens that were minted with it, and their connections."""
+        """Revokes a token and the tokens minted with it, and closes their connections."""
         request = pb.RevokeTokenRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=token_id
         )
@@ -150,7 +153,7 @@ class Users:
     async def add_key(
         self, user: str, public_key: str | bytes, *, label: str = "", request_id: str | None = None
     ) -> NewCredential:
-        """Gives a user an SSH key, or an armored OpenPGP key for signed commits.
+        """Adds a user's SSH key, or an armored OpenPGP key for signed commits.
 
         Args:
             public_key: the content of a file such as ~/.ssh/id_ed25519.pub.
@@ -172,7 +175,7 @@ class Users:
     async def remove_key(
         self, user: str, key_id: str, *, request_id: str | None = None
     ) -> AccessChange:
-        """Ends an SSH key and its connections. `key_id` may also be its fingerprint."""
+        """Removes an SSH key, and closes its connections. `key_id` may also be its fingerprint."""
         request = pb.RemoveKeyRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=key_id
         )
@@ -197,7 +200,7 @@ class Users:
         return await self._change(request)
 
     def groups(self, *, page_size: int = 1000) -> Listing[UserGroup]:
-        """Groups in the order of their names."""
+        """Lists the groups, sorted by name."""
         call = PagedCall(
             self._calls,
             pb.ListGroupsResponse,

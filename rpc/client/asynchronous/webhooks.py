@@ -67,7 +67,7 @@ class Webhooks:
         return taken(AccessChange, await self._calls.unary(request))
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Webhook]:
-        """The webhooks on a path and below it."""
+        """Lists the webhooks on a path and below it."""
         call = PagedCall(
             self._calls,
             pb.ListWebhooksResponse,
@@ -77,7 +77,7 @@ class Webhooks:
         return Listing(call)
 
     async def deliveries(self, path: str, webhook: str = "") -> tuple[Delivery, ...]:
-        """The oldest failing and the latest finished deliveries, as of a few seconds ago."""
+        """Returns the oldest failing and latest finished deliveries, as of a few seconds ago."""
         request = pb.GetDeliveriesRequest(path=path, webhook=webhook)
         answer: pb.GetDeliveriesResponse = await self._calls.unary(request)
         return tuple(taken(Delivery, each) for each in answer.deliveries)
@@ -96,7 +96,7 @@ class Webhooks:
     async def skip(
         self, path: str, webhook: str = "", *, delivery: str, request_id: str | None = None
     ) -> AccessChange:
-        """Gives up a failing delivery, or acknowledges a loss."""
+        """Abandons a failing delivery, or acknowledges that events were lost."""
         request = pb.SkipDeliveryRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,

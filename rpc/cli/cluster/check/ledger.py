@@ -1,4 +1,7 @@
-"""Records what was pushed, acknowledged and read. Does no I/O and reads no clock."""
+"""Records the check's pushes and reads, to detect lost writes, stale reads and outages.
+
+Does no I/O and reads no clock.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class Branch:
         self.floor = max(self.floor, number)
 
     def observe(self, refs: Mapping[bytes, bytes]) -> int:
-        """Records and returns the number of the tip in `refs`; -1 if the branch is missing."""
+        """Records the branch's tip in `refs`, and returns that commit's number; -1 if missing."""
         if self.ref not in refs:
             return -1
         number, rest = divmod(self._oids.rfind(refs[self.ref] + b" "), _RECORD_BYTES)
@@ -109,7 +112,7 @@ class StaleReads:
         self._suspects: Counter[frozenset[tuple[Branch, int]]] = Counter()
 
     def record(self, floors: Mapping[Branch, int], tips: Mapping[Branch, int]) -> None:
-        """Compares the tips that a read showed with the floors from before it began."""
+        """Compares a read's tips with `floors`, the newest commits known before the read began."""
         if behind := frozenset((one, tip) for one, tip in tips.items() if tip < floors[one]):
             self._suspects[behind] += 1
 
@@ -122,7 +125,7 @@ class StaleReads:
 
 
 class Outage:
-    """The longest time in which all of some listeners kept their pushes waiting or failing."""
+    """Measures the longest time in which no push through any of these listeners succeeded."""
 
     def __init__(self, pushes: Sequence[Tally]) -> None:
         self._pushes = pushes

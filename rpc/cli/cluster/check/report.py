@@ -1,4 +1,4 @@
-"""Turns a finished run into a verdict and a document, and prints that as a table."""
+"""Builds and prints the report of `quorepo cluster check`, with its verdict."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def _tally(tally: Tally) -> dict[str, Any]:
 
 
 def print_report(report: dict[str, Any]) -> None:
-    """Prints the document for people, with the verdict last."""
+    """Prints the report as text, with the verdict last."""
     rows: list[list[str]] = []
     lines: list[str] = []
     for row in (*report["listeners"], *report["large_pushes"]):

@@ -36,7 +36,7 @@ class ScratchRepository:
         self._client.refs.update(self.path, [RefUpdate(ref, root.decode(), "") for ref in refs])
 
     def read_refs(self) -> dict[bytes, bytes] | None:
-        """Returns the refs as a majority confirms them; None if that fails."""
+        """Returns the refs from a linearizable read; None if that fails."""
         try:
             refs = self._client.refs.list(self.path, consistency="linearizable")
             oids = {ref.name: ref.oid.encode() for ref in refs}

@@ -1,4 +1,7 @@
-"""Pushes and reads through all listeners. Each has its own tasks, so none can stall another."""
+"""Generates the load of `quorepo cluster check`: pushes and fetches through all listeners.
+
+Each listener has its own tasks, so none can stall another.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ _POLL_S = 0.1
 
 
 class Probe:
-    """The pushes of one size through one listener, and that listener's reads."""
+    """Pushes commits of one size through one listener, and fetches from that listener."""
 
     def __init__(
         self, connector: Connector, listener: Listener, branch: Branch, size_bytes: int
@@ -92,7 +95,10 @@ class Probe:
 
 
 class Workload:
-    """One run. Without a duration, each listener gets a few pushes, or stops at a failure."""
+    """One run of the check's pushes and fetches.
+
+    Without a duration, each listener gets a few pushes, or stops at a failure.
+    """
 
     def __init__(
         self,
