@@ -62,7 +62,7 @@ def show(context: click.Context, /, config: str, output: str) -> None:
         for one in found
     ]
     emit(documents, output, lambda: _print_certificates(documents))
-    ends = [one for one in found if one.ends_soon]
+    ends = [one for one in found if one.expires_soon]
     if ends:
         click.echo(f"ends within 30 days: {', '.join(one.use for one in ends)}", err=True)
     if not _warn_of_ca(found, config) and any(one.use == "node" for one in ends):

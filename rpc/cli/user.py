@@ -19,7 +19,7 @@ from quorepo.rpc.cli.access.reports import (
     emit_removal,
     emit_rows,
     emit_token,
-    note_behind,
+    warn_of_lagging_nodes,
 )
 from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.command_groups import CommandGroup
@@ -148,13 +148,13 @@ def add(
         sentence = f"added user {name}; token {made.id} is in {file}; it {_end(made)}"
         emit_done({"name": name, "token_file": str(file)}, settings.output, sentence)
     else:
-        sentence = f"added user {name}; {about_token(made)}"
+        sentence = f"added user {name}; {new_token_notice(made)}"
         emit_token({"name": name, "token": made.token}, settings.output, sentence)
     for warning in made.change.warnings:
         note(f"warning: {warning}")
     if role is None and settings.output == "table":
         note(f"next: quorepo access grant {name} write PATH")
-    note_behind(made.change)
+    warn_of_lagging_nodes(made.change)
 
 
 def _compare_user(
@@ -464,7 +464,7 @@ def lifetime(ttl_s: float | None) -> dict[str, Any]:
     return {"never_expires": True} if ttl_s == math.inf else {"ttl_s": ttl_s}
 
 
-def about_token(made: NewCredential) -> str:
+def new_token_notice(made: NewCredential) -> str:
     """Returns the notice that a new token is shown only once, with its expiry."""
     return f"token {made.id} is shown only now; it {_end(made)}"
 
@@ -519,8 +519,8 @@ def create_token(
             name, label=label, request_id=request_id, **lifetime(ttl_s)
         )
     document = {"name": name, "id": made.id, "token": made.token, "expires": _expires(made)}
-    emit_token(document, settings.output, about_token(made))
-    note_behind(made.change)
+    emit_token(document, settings.output, new_token_notice(made))
+    warn_of_lagging_nodes(made.change)
 
 
 @token.command("list", cls=ReadCommand)

@@ -17,7 +17,7 @@ from quorepo.rpc.cli.common.existing import (
     Comparison,
     create_or_find,
     exist_ok_option,
-    is_on,
+    is_same_path,
     plain_url,
     ref_globs,
 )
@@ -107,7 +107,7 @@ def add(
 
     def find() -> Iterator[tuple[Webhook, Comparison]]:
         for found in client.webhooks.list(path):
-            if is_on(path, found.path) and plain_url(found.url) == plain_url(url):
+            if is_same_path(path, found.path) and plain_url(found.url) == plain_url(url):
                 events = set(found.events), set(rest["events"] or ["push"])
                 refs = (
                     ref_globs(found.ref_patterns or ["*"]),

@@ -126,7 +126,7 @@ class Attempts:
             if not self._repeatable or (has_expired and self._failures >= self._nodes - 1):
                 raise self._unknown(error) from error
         elif not self._may_be_repeated(error):
-            self.check_settled(error)
+            self.raise_if_outcome_unknown(error)
             raise error
         self._failures += 1
         if error.reason == "TRANSPORT" and error.code != "DEADLINE_EXCEEDED":
@@ -135,15 +135,15 @@ class Attempts:
             self._refusal = error
         delay_s = self._delay_s(error)
         if delay_s >= self.time_left_s():
-            raise self.gave_up(error) from error
+            raise self.final_error(error) from error
         return delay_s
 
-    def check_settled(self, last: ApiError) -> None:
+    def raise_if_outcome_unknown(self, last: ApiError) -> None:
         """Raises OutcomeUnknown if an attempt may have been applied despite the error `last`."""
         if self._leaves_outcome_unknown(last):
             raise self._unknown(last) from last
 
-    def gave_up(self, last: ApiError) -> ApiError:
+    def final_error(self, last: ApiError) -> ApiError:
         """Returns the error to raise when the call's deadline has passed."""
         if not self._certainty.is_certain():
             cause = self._certainty.unknown_cause
@@ -177,7 +177,7 @@ class Attempts:
         unknown.__cause__ = failure
         return unknown
 
-    def of_one(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
+    def batch_item_error(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
         """Returns the error for one request of a batch: a certain refusal, or OutcomeUnknown.
 
         Args:

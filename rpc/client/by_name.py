@@ -19,7 +19,7 @@ _Reader = Callable[[Any], Any]
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def taken[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
+def from_message[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
     """Builds the dataclass `kind` from the message's fields of the same names, and from `given`.
 
     A repeated field becomes a tuple, an enumeration the last part of its name in lowercase, and a
@@ -31,7 +31,7 @@ def taken[Kind](kind: type[Kind], message: Message, /, **given: Any) -> Kind:
 
 
 def converter[Kind](kind: type[Kind], descriptor: Any, *given: str) -> Callable[..., Kind]:
-    """Returns a function that does what `taken` does, for one type of message.
+    """Returns a function that does what `from_message` does, for one type of message.
 
     It saves a lookup for each row of the longest listings.
     """
@@ -80,12 +80,14 @@ def _reader(hint: Any, field: Any) -> _Reader | None:
     if typing.get_origin(hint) is tuple:
         item: Any = typing.get_args(hint)[0]
         if dataclasses.is_dataclass(item):
-            return lambda values: tuple([taken(typing.cast(Any, item), one) for one in values])
+            return lambda values: tuple(
+                [from_message(typing.cast(Any, item), one) for one in values]
+            )
         return lambda values: tuple(values[:])  # a slice is faster than an iterator
     if hint is datetime:
         return utc_time
     if dataclasses.is_dataclass(hint):
-        return functools.partial(taken, typing.cast(Any, hint))
+        return functools.partial(from_message, typing.cast(Any, hint))
     if field.enum_type is not None:
         return functools.partial(_word, field.enum_type)
     return None

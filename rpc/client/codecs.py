@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import status_pb2
 
 from quorepo.rpc.client import types
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.errors import LimitExceeded, conflict_of
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import (
@@ -52,12 +52,12 @@ def repository(message: repository_pb2.Repository) -> types.Repository:
     """Converts a Repository message to the client's type."""
     kind = enum_word(common_pb2.ObjectFormat, message.object_format, "OBJECT_FORMAT_")
     of_other_calls = {"warnings": (), "http_url": "", "ssh_url": "", "lfs_file_count": None}
-    return taken(types.Repository, message, object_format=kind, **of_other_calls)
+    return from_message(types.Repository, message, object_format=kind, **of_other_calls)
 
 
 def pack_change(at: common_pb2.Revision, message: repository_pb2.PackChange) -> types.PackChange:
     """Converts a PackChange message to the client's type."""
-    return taken(types.PackChange, message, revision=revision(at))
+    return from_message(types.PackChange, message, revision=revision(at))
 
 
 def ref(message: ref_pb2.Ref) -> types.Ref:
@@ -78,7 +78,9 @@ def ref_update(update: types.RefUpdate) -> ref_pb2.RefUpdate:
 def ref_update_result(message: ref_pb2.RefUpdateResult) -> types.RefUpdateResult:
     """Converts a RefUpdateResult message to the client's type."""
     word = enum_word(ref_pb2.RefUpdateStatus, message.status, "REF_UPDATE_STATUS_")
-    return taken(types.RefUpdateResult, message, status=word, actual_oid=message.actual_old_oid)
+    return from_message(
+        types.RefUpdateResult, message, status=word, actual_oid=message.actual_old_oid
+    )
 
 
 def status(error: ref_pb2.BatchError) -> status_pb2.Status:
@@ -98,7 +100,7 @@ def own(source_repository: str, revision: str | bytes) -> bytes:
     return b"" if source_repository else to_bytes(revision)
 
 
-def limit_met(what: str, limit: str) -> LimitExceeded:
+def truncation_error(what: str, limit: str) -> LimitExceeded:
     """Returns the error for a response that was truncated at a limit."""
     return LimitExceeded(
         f"{what} was truncated at the limit {limit}",
@@ -116,26 +118,26 @@ def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
 def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
     """Converts a merge's response to the client's type."""
     outcome = enum_word(operation_pb2.MergeResponse.Outcome, message.outcome, "OUTCOME_")
-    return taken(types.MergeResult, message, outcome=outcome)
+    return from_message(types.MergeResult, message, outcome=outcome)
 
 
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
     """Converts a merge check's response to the client's type."""
     paths = tuple(conflict.path for conflict in message.conflicts)
     conflicts = tuple(map(conflict_of, message.conflicts))
-    return taken(types.MergeCheck, message, conflict_paths=paths, conflicts=conflicts)
+    return from_message(types.MergeCheck, message, conflict_paths=paths, conflicts=conflicts)
 
 
 def event(cursor: bytes, message: event_pb2.Event) -> types.Event:
     """Converts an Event message and its cursor to the client's type."""
     kind = enum_word(event_pb2.Event.Kind, message.kind, "KIND_")
-    return taken(types.Event, message, cursor=cursor, kind=kind)
+    return from_message(types.Event, message, cursor=cursor, kind=kind)
 
 
 def long_running_operation(message: import_pb2.LongRunningOperation) -> types.LongRunningOperation:
     """Converts a LongRunningOperation message to the client's type."""
     state = enum_word(import_pb2.LongRunningOperation.State, message.state, "STATE_")
-    return taken(types.LongRunningOperation, message, state=state)
+    return from_message(types.LongRunningOperation, message, state=state)
 
 
 def timestamp(value: datetime | None) -> Timestamp | None:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 from quorepo.rpc.client import content_types as types
-from quorepo.rpc.client.by_name import converter, taken, utc_time
+from quorepo.rpc.client.by_name import converter, from_message, utc_time
 from quorepo.rpc.client.codecs import enum_word, since_1970, to_bytes
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.v1 import (
@@ -47,7 +47,7 @@ def tag(message: commit_pb2.Tag) -> types.Tag:
     """Converts a Tag message to the client's type."""
     kind = enum_word(common_pb2.ObjectType, message.target_type, "OBJECT_TYPE_")
     tagger = _signature(message.tagger) if message.HasField("tagger") else None
-    return taken(types.Tag, message, target_type=kind, tagger=tagger)
+    return from_message(types.Tag, message, target_type=kind, tagger=tagger)
 
 
 def _signature(message: commit_pb2.Signature) -> types.Signature:
@@ -75,7 +75,7 @@ def found_object(message: commit_pb2.CheckObjectsExistResponse.Object) -> types.
 
 def blame_hunk(message: commit_pb2.BlameResponse.Hunk, of: types.Commit) -> types.BlameHunk:
     """Converts a hunk of a blame and its commit to the client's type."""
-    return taken(types.BlameHunk, message, commit=of)
+    return from_message(types.BlameHunk, message, commit=of)
 
 
 def batch_item(wanted: str | bytes) -> blob_pb2.BatchGetBlobsRequest.Item:
@@ -98,7 +98,7 @@ def tree_entry(message: commit_pb2.TreeEntry) -> types.TreeEntry:
     """Converts a TreeEntry message to the client's type."""
     kind = enum_word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_")
     last = commit(message.last_commit) if message.HasField("last_commit") else None
-    return taken(types.TreeEntry, message, type=kind, last_commit=last)
+    return from_message(types.TreeEntry, message, type=kind, last_commit=last)
 
 
 def diff_range(base: str | bytes, head: str | bytes, from_merge_base: bool) -> diff_pb2.DiffRange:
@@ -126,7 +126,7 @@ def diff_options(
 def file_change(message: diff_pb2.FileChange) -> types.FileChange:
     """Converts a FileChange message to the client's type."""
     word = enum_word(diff_pb2.ChangeStatus, message.status, "CHANGE_STATUS_")
-    return taken(types.FileChange, message, status=word, left_out=message.patch_left_out)
+    return from_message(types.FileChange, message, status=word, left_out=message.patch_left_out)
 
 
 def file_patch(message: diff_pb2.FileChange, patch: bytes) -> types.FilePatch:

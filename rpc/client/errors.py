@@ -13,7 +13,7 @@ import grpc
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.merge_types import Conflict
 from quorepo.v1 import errors_pb2
 
@@ -212,7 +212,7 @@ def conflict_of(message: errors_pb2.MergeConflict.Conflict) -> Conflict:
     An enumeration that is not set becomes empty.
     """
     unset = {name: "" for name in ("kind", "no_text") if not getattr(message, name)}
-    return taken(Conflict, message, **unset)
+    return from_message(Conflict, message, **unset)
 
 
 class MergeConflict(ApiError):

@@ -99,9 +99,9 @@ def method_named(path: str) -> Method:
     return described(descriptor_pool.Default().FindMethodByName(name))
 
 
-def method_taking(request: object) -> Method | None:
+def method_for_request(request: object) -> Method | None:
     """Returns the method that takes this request; None if it is no request of the API."""
-    method = _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
+    method = _method_for_type(request.DESCRIPTOR) if isinstance(request, Message) else None
     if method and getattr(getattr(request, "fork_target", None), "separate", False):
         # This option copies a repository, which takes longer than a client's usual timeout.
         return dataclasses.replace(method, timeout_s=_COPY_TIMEOUT_S)
@@ -109,7 +109,7 @@ def method_taking(request: object) -> Method | None:
 
 
 @functools.cache
-def _method_taking(message: Any) -> Method | None:
+def _method_for_type(message: Any) -> Method | None:
     if message.file.package != PACKAGE:
         return None
     for service in message.file.services_by_name.values():

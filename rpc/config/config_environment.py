@@ -87,7 +87,7 @@ def _effective(
             default = field.get_default(call_default_factory=False)
             plain = field.default_factory is None or not value
             origin = "default" if plain and (value == default or not value) else "derived"
-        yield {"key": key, "value": hidden_secrets(name, _plain(value)), "origin": origin}
+        yield {"key": key, "value": mask_secrets(name, _plain(value)), "origin": origin}
 
 
 def _plain(value: Any) -> Any:
@@ -100,12 +100,12 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def hidden_secrets(key: str, value: Any) -> Any:
+def mask_secrets(key: str, value: Any) -> Any:
     """Returns the value with secrets masked, including the credentials in URLs."""
     if isinstance(value, dict):
-        return {name: hidden_secrets(name, inner) for name, inner in value.items()}
+        return {name: mask_secrets(name, inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [hidden_secrets(key, inner) for inner in value]
+        return [mask_secrets(key, inner) for inner in value]
     if isinstance(value, str):
         if value and _SECRET_KEY.search(key):
             return HIDDEN

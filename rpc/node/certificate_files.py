@@ -44,7 +44,7 @@ class DescribedCertificate:
     fingerprint: str = ""  # SHA-256, hex
 
     @property
-    def ends_soon(self) -> bool:
+    def expires_soon(self) -> bool:
         """Whether the certificate expires so soon that an operator must act."""
         return self.days_left is not None and self.days_left < EXPIRY_WARNING.days
 

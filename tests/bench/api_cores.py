@@ -26,7 +26,7 @@ from support.demo import Demo
 from support.git import git
 
 from bench.cores import KINDS, Metered, holding, last_release, print_row
-from quorepo.rpc.common.methods import method_taking
+from quorepo.rpc.common.methods import method_for_request
 from quorepo.v1 import commit_pb2, diff_pb2, ref_pb2
 
 _CLIENTS = 16
@@ -100,7 +100,7 @@ class Node(Metered):
         if kind == "page":
             async with self.http.get(request) as answer:
                 return await answer.read()
-        method = method_taking(request)
+        method = method_for_request(request)
         data = request.SerializeToString()
         is_stream = method.descriptor.server_streaming
         if way == "gRPC" and is_stream:

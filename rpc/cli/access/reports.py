@@ -18,7 +18,7 @@ def emit_change(
     emit_done({**document, "nodes_behind": list(change.nodes_behind)}, output, sentence)
     for warning in change.warnings:
         note(f"warning: {warning}")
-    note_behind(change)
+    warn_of_lagging_nodes(change)
 
 
 def emit_removal(
@@ -49,7 +49,7 @@ def grant_document(grant: Grant) -> dict[str, str]:
     return {"name": grant.subject, "role": grant.role, "path": grant.path}
 
 
-def note_behind(change: AccessChange) -> None:
+def warn_of_lagging_nodes(change: AccessChange) -> None:
     """Warns on standard error of the nodes that the change has not reached yet."""
     if change.nodes_behind:
         nodes = ", ".join(change.nodes_behind)

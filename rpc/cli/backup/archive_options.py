@@ -56,7 +56,7 @@ class ArchiveOptions:
         return scratch_folder(self.scratch_parent or Path(tempfile.gettempdir()))
 
 
-def may_pass(error: Exception) -> bool:
+def is_temporary_error(error: Exception) -> bool:
     """Returns whether an archive's error is temporary, so that a later retry may succeed."""
     return isinstance(error, Unavailable) and not isinstance(error, ArchiveRefused)
 
@@ -69,7 +69,9 @@ def archive_failures() -> Iterator[None]:
     try:
         yield
     except QuorepoError as error:
-        raise _failure(error, EXIT_UNAVAILABLE if may_pass(error) else EXIT_FAILED) from error
+        raise _failure(
+            error, EXIT_UNAVAILABLE if is_temporary_error(error) else EXIT_FAILED
+        ) from error
     except BrokenPipeError:
         raise
     except (OSError, sqlite3.OperationalError) as error:
@@ -80,7 +82,7 @@ def archive_failures() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
+def reporting_incomplete(work: str, again: str = "repeat the command") -> Iterator[None]:
     """Reports a failure in the block as incomplete work, and not as "nothing was changed"."""
     try:
         with archive_failures():
@@ -144,12 +146,12 @@ def backup_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @common_options
     @functools.wraps(function)
     def wrapper(source: ArchiveOptions, config: str | None, settings: Settings, **rest: Any) -> Any:
-        return function(source=located(source, config, settings), settings=settings, **rest)
+        return function(source=with_location(source, config, settings), settings=settings, **rest)
 
     return wrapper
 
 
-def located(source: ArchiveOptions, config: str | None, settings: Settings) -> ArchiveOptions:
+def with_location(source: ArchiveOptions, config: str | None, settings: Settings) -> ArchiveOptions:
     """Returns the options with the archive's location filled in.
 
     Without --from, the URL and the key come from --config, or else from the cluster.

@@ -7,7 +7,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options, under_way
+from quorepo.rpc.cli.backup.archive_options import (
+    ArchiveOptions,
+    backup_options,
+    reporting_incomplete,
+)
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit_done, note
@@ -93,7 +97,7 @@ def command(
                 f"Give up restoring to any time before {document['keep_from']} in {source.url}?"
             )
             confirm(question, yes=yes, again="repeat the command with --yes")
-            with under_way("the expiry"):
+            with reporting_incomplete("the expiry"):
                 expire(archive, plan)
     emit_done(document, settings.output, _lines(document, wait, is_done=not dry_run))
 

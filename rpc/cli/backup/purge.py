@@ -9,7 +9,11 @@ from typing import Any
 import click
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options, under_way
+from quorepo.rpc.cli.backup.archive_options import (
+    ArchiveOptions,
+    backup_options,
+    reporting_incomplete,
+)
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
@@ -156,7 +160,7 @@ def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
 
 
 def _under_way(repository_id: str) -> contextlib.AbstractContextManager[None]:
-    return under_way("the purge", f"repeat the command for {repository_id}")
+    return reporting_incomplete("the purge", f"repeat the command for {repository_id}")
 
 
 def _lines(document: dict[str, Any]) -> str:

@@ -116,7 +116,7 @@ def plain_url(url: str) -> str:
     return f"{parts.scheme}://{host}{parts.path or '/'}"
 
 
-def is_on(path: str, listed: str) -> bool:
+def is_same_path(path: str, listed: str) -> bool:
     """Returns whether the `listed` path is exactly `path` once normalized, and not below it."""
     from quorepo.rpc.edge.request.rights import normalize_scope
 

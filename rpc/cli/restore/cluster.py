@@ -21,7 +21,7 @@ from quorepo.cluster.backup.restore.target_disk import TargetDisk
 from quorepo.cluster.backup.restore.whole_restore import Order, Report
 from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.members.enrolment import enrol_founder
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, is_temporary_error
 from quorepo.rpc.cli.cluster.takeover_dialog import laxer_lines, lost_line, next_steps
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import (
@@ -126,7 +126,7 @@ def _as_failure() -> Iterator[None]:
         raise Failure(f"the restore stopped: {error}", next_step=again) from error
     except QuorepoError as error:
         code = EXIT_REFUSED if isinstance(error, Rejected) else EXIT_UNKNOWN
-        code = EXIT_UNAVAILABLE if may_pass(error) else code
+        code = EXIT_UNAVAILABLE if is_temporary_error(error) else code
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, located
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, with_location
 from quorepo.rpc.cli.cluster.takeover_dialog import allow_laxer_option
 from quorepo.rpc.cli.common.moments import PointInTime
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
@@ -103,7 +103,7 @@ def command(
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
         if override_rules:
             raise click.UsageError("--override-rules needs --repository PATH or --below PATH.")
-        source = located(source, config, settings) if config else source
+        source = with_location(source, config, settings) if config else source
         choice = RestoreOptions(source, at, timeline, **allowed)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
         return
@@ -125,7 +125,7 @@ def command(
     if new_path and below is None:
         warn(*slash_warnings(new_path))
     restore_repositories(
-        located(source, config, settings),
+        with_location(source, config, settings),
         selection,
         settings,
         override_rules=override_rules,

@@ -16,7 +16,7 @@ from rich.filesize import decimal
 
 from quorepo import Client, errors
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, is_temporary_error
 from quorepo.rpc.cli.common.client import api_client, split_message
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
@@ -188,7 +188,7 @@ def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     cause = re.sub(r"\W+ask the operator to raise limits\.\w+", "", split_message(error)[0])
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNKNOWN)
-    if may_pass(error) or isinstance(error, errors.Unavailable):
+    if is_temporary_error(error) or isinstance(error, errors.Unavailable):
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNAVAILABLE)
     return Failure(cause, next_step=_way_out(error, cause))
 

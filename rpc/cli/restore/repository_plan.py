@@ -82,7 +82,7 @@ class Plan:
         return self.live is not None and head_of(self.live) != self.former.head
 
     @property
-    def has_settings(self) -> bool:
+    def settings_match(self) -> bool:
         """Whether the live description, read-only flag and object format match the archive's."""
         live, row = self.live, self.former.row
         return (
@@ -151,7 +151,7 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
             plan.notes.append(f"not restored: the expiry at {time_text(end.end_ms)}")
     elif live.repository_id != former.row.repository_id:
         # An equal repository is the result of an earlier run, or as good as one.
-        if plan.action != "none" or not plan.has_settings:
+        if plan.action != "none" or not plan.settings_match:
             raise AlreadyExists(
                 f"a different repository exists at {plan.path!r}",
                 next_step="give a free path with --as, or rename that repository",
@@ -161,7 +161,7 @@ def plan_restore(client: Client, former: ArchivedRepository, new_path: str | Non
             f"{plan.path!r} is read-only",
             next_step="give a free path with --as, or clear read_only with UpdateRepository",
         )
-    elif not plan.has_settings:
+    elif not plan.settings_match:
         plan.notes.append("the description and the read-only flag stay as they are now")
     if former.group.time_warning:
         plan.notes.append(former.group.time_warning)

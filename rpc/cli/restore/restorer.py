@@ -147,7 +147,7 @@ class Restorer:
         self._send_lfs_files(plan, folder)
         plan.live = client.repositories.get(path)  # an open HEAD has followed the branches
         self._set_head(plan)
-        if not plan.has_settings:
+        if not plan.settings_match:
             client.repositories.update(path, description=row.description, read_only=row.read_only)
         if (left_over := compare(client, former, path)).changes or left_over.moves_head:
             raise Rejected(f"another writer changed {path!r} meanwhile")

@@ -93,7 +93,7 @@ class Selection:
             return self._below(archived)
         if found := archived.repositories(self.path):
             return found
-        raise absence(archived, self.path)
+        raise not_found_error(archived, self.path)
 
     def latest(self, archive: Archive, scratch: Path, stack: ExitStack) -> ArchivedState | None:
         """Returns the archive's newest state, unless that is the selected one."""
@@ -171,7 +171,7 @@ def _timeline_of(group: Rebuilt, index: int) -> int:
     return group.state.execute(query, (index,)).fetchone()[0] or FIRST_TIMELINE
 
 
-def absence(archived: ArchivedState, path: str) -> NotFound:
+def not_found_error(archived: ArchivedState, path: str) -> NotFound:
     """Builds the error for a repository that the archive lacks at the chosen time.
 
     It says when the repository existed, or what it was called then.

@@ -13,7 +13,7 @@ import click
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.problem_kinds import Kind
-from quorepo.rpc.cli.backup.archive_options import archive_failures, as_url, under_way
+from quorepo.rpc.cli.backup.archive_options import archive_failures, as_url, reporting_incomplete
 from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, Failure
@@ -101,7 +101,7 @@ def expire(settings: Settings, wait_s: float, dry_run: bool, yes: bool, **where:
                     what = f"{len(names):,} files, {plan.size_bytes(names):,} bytes"
                     confirm(f"Delete {what} from the tier?", yes=yes, again=_AGAIN)
                     expiry.refuse_running()
-                with under_way("the expiry"):
+                with reporting_incomplete("the expiry"):
                     names = expiry.run(plan, functools.partial(_release, client, place))
     size, retained = plan.size_bytes(names), len(expiry.retained)
     kept = len(plan.files) - len(names) - retained
@@ -152,7 +152,7 @@ def forget(
                 confirm(question, yes=yes, again=_AGAIN)
                 expiry.refuse_running(cluster_id)
                 release = functools.partial(_release, client, place)
-                with under_way("the removal"):
+                with reporting_incomplete("the removal"):
                     expiry.forget(cluster_id, release, is_forced=force)
     text = f"cluster {cluster_id} {'would be' if dry_run else 'is'} forgotten"
     emit_done({"dry_run": dry_run, "forgotten": cluster_id}, settings.output, text)

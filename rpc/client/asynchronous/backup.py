@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.backup_types import BackupStatus
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.v1 import backup_pb2 as pb
 
 
@@ -20,7 +20,7 @@ class Backup:
     async def status(self) -> BackupStatus:
         """Returns how far the backup is behind, and its problems."""
         answer = await self._calls.unary(pb.GetBackupStatusRequest())
-        return taken(BackupStatus, answer.status)
+        return from_message(BackupStatus, answer.status)
 
     async def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
         """Returns when the archive can restore everything that was acknowledged before the call.
@@ -31,4 +31,4 @@ class Backup:
         answer: pb.BackupNowResponse = await self._calls.unary(
             pb.BackupNowRequest(base=base), timeout_s=timeout_s
         )
-        return taken(BackupStatus, answer.status)
+        return from_message(BackupStatus, answer.status)

@@ -186,7 +186,7 @@ class Calls:
         copy.CopyFrom(request)
         header = requests.header_of(copy)
         if method.changes:
-            requests.give_ids(header)
+            requests.set_request_ids(header)
         elif hasattr(header, "consistency") and not header.consistency.WhichOneof("level"):
             path = requests.repository_of(method, header)
             header.consistency.CopyFrom(self._session.wanted(path, consistency))
@@ -194,7 +194,7 @@ class Calls:
 
     def _attempts(self, method: Method, header: Any, timeout_s: float | None) -> Attempts:
         return self._transport.attempts(
-            requests.id_of(header),
+            requests.request_id_of(header),
             timeout_s or method.timeout_s,
             changes=method.changes and not requests.is_read_only(header),
             repeatable=method.repeatable,

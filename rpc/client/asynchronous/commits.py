@@ -10,7 +10,7 @@ from typing import Any
 from quorepo.rpc.client import codecs, content_codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.content_types import (
     BlameHunk,
@@ -217,7 +217,7 @@ class Commits:
         answer: pb.GetCommitStatsResponse = await self._calls.unary(
             request, consistency=consistency
         )
-        return taken(CommitStats, answer)
+        return from_message(CommitStats, answer)
 
     async def check_objects(
         self,
@@ -359,7 +359,7 @@ class Commits:
             matches_max=matches_max,
         )
         answer: pb.SearchContentResponse = await self._calls.unary(request, consistency=consistency)
-        return taken(SearchResult, answer)
+        return from_message(SearchResult, answer)
 
     async def blame(
         self,

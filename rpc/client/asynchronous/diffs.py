@@ -91,7 +91,7 @@ class Diffs:
         if trailer is None or trailer.sha256 != digest.digest():
             raise CutStream("the diff arrived damaged or incomplete", reason="CUT_STREAM")
         if trailer.truncated_by:
-            raise codecs.limit_met("the diff", trailer.truncated_by)
+            raise codecs.truncation_error("the diff", trailer.truncated_by)
 
     async def counted_changes(
         self,
@@ -136,7 +136,7 @@ class Diffs:
         if trailer is None:
             raise CutStream("the diff arrived incomplete", reason="CUT_STREAM")
         if trailer.truncated_by:
-            raise codecs.limit_met("the diff", trailer.truncated_by)
+            raise codecs.truncation_error("the diff", trailer.truncated_by)
 
     def changes(
         self,

@@ -10,7 +10,7 @@ from pathlib import Path
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.lfs_types import LfsFile, LfsLock
 from quorepo.rpc.client.literals import Consistency
 from quorepo.v1 import lfs_pb2 as pb
@@ -35,7 +35,7 @@ class Lfs:
             self._calls,
             pb.ListLfsFilesResponse,
             lambda: pb.ListLfsFilesRequest(repository=repository, page_size=page_size),
-            lambda answer: (taken(LfsFile, row) for row in answer.files),
+            lambda answer: (from_message(LfsFile, row) for row in answer.files),
             consistency,
         )
         return Listing(call)
@@ -77,7 +77,7 @@ class Lfs:
             self._calls,
             pb.ListLfsLocksResponse,
             lambda: pb.ListLfsLocksRequest(repository=repository, page_size=page_size),
-            lambda answer: (taken(LfsLock, row) for row in answer.locks),
+            lambda answer: (from_message(LfsLock, row) for row in answer.locks),
             consistency,
         )
         return Listing(call)
@@ -93,4 +93,4 @@ class Lfs:
             force=force,
         )
         answer: pb.DeleteLfsLockResponse = await self._calls.unary(request)
-        return taken(LfsLock, answer.lock)
+        return from_message(LfsLock, answer.lock)

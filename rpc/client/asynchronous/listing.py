@@ -40,7 +40,7 @@ class PagedCall[Answer: Message, Row]:
             request.page_token = page.next_token
             request.page_size = request.page_size or later_size
         if page.truncated_by:  # no other listing is ever cut
-            raise codecs.limit_met("the list of changed paths", page.truncated_by)
+            raise codecs.truncation_error("the list of changed paths", page.truncated_by)
 
     async def all_rows(self) -> AsyncGenerator[Row]:
         """Yields the rows of all pages."""

@@ -10,7 +10,7 @@ from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.mirror_types import Mirror, MirrorFolder
 from quorepo.v1 import mirror_pb2 as pb
 
@@ -66,7 +66,7 @@ class Mirrors:
             authorization=authorization,
             serve_stale=folder is not None and not folder.refuse_stale,
         )
-        return taken(AccessChange, await self._calls.unary(request))
+        return from_message(AccessChange, await self._calls.unary(request))
 
     async def remove(
         self, path: str, url: str = "", *, request_id: str | None = None
@@ -75,7 +75,7 @@ class Mirrors:
         request = pb.RemoveMirrorRequest(
             request_id=codecs.request_uuid(request_id), path=path, url=url
         )
-        return taken(AccessChange, await self._calls.unary(request))
+        return from_message(AccessChange, await self._calls.unary(request))
 
     async def resume(
         self,
@@ -124,7 +124,7 @@ class Mirrors:
             accept_missing_lfs=accept_missing_lfs,
             folder=folder if folder.ListFields() else None,
         )
-        return taken(AccessChange, await self._calls.unary(request))
+        return from_message(AccessChange, await self._calls.unary(request))
 
     async def sync(
         self, path: str, url: str = "", *, request_id: str | None = None
@@ -134,7 +134,7 @@ class Mirrors:
             request_id=codecs.request_uuid(request_id), path=path, url=url
         )
         answer: pb.SyncMirrorsResponse = await self._calls.unary(request)
-        return tuple(taken(Mirror, mirror) for mirror in answer.mirrors)
+        return tuple(from_message(Mirror, mirror) for mirror in answer.mirrors)
 
     def list(self, path: str = "/", *, page_size: int = 100) -> Listing[Mirror]:
         """Lists the mirrors of a repository, or of all below a path."""
@@ -142,6 +142,6 @@ class Mirrors:
             self._calls,
             pb.ListMirrorsResponse,
             lambda: pb.ListMirrorsRequest(path=path, page_size=page_size),
-            lambda answer: (taken(Mirror, mirror) for mirror in answer.mirrors),
+            lambda answer: (from_message(Mirror, mirror) for mirror in answer.mirrors),
         )
         return Listing(call)

@@ -184,7 +184,9 @@ class Refs:
             answer: pb.BatchUpdateRefsResponse = await self._calls.unary(batch, attempts=attempts)
         except OutcomeUnknown:
             return tuple(
-                RefTransactionOutcome(request.request_id, attempts.of_one(request.request_id))
+                RefTransactionOutcome(
+                    request.request_id, attempts.batch_item_error(request.request_id)
+                )
                 for request in requests
             )
         return tuple(map(self._outcome, answer.items))

@@ -12,7 +12,7 @@ from quorepo.rpc.client.access_arguments import lifetime_s, role_value, user_pub
 from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, UserGroup
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.errors import InvalidArgument, OutcomeUnknown
 from quorepo.rpc.client.literals import Role
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, new_token, token_digest
@@ -72,7 +72,7 @@ class Users:
             NotFound
         """
         request = pb.GetUserRequest(user=user)
-        return taken(User, await self._calls.unary(request))
+        return from_message(User, await self._calls.unary(request))
 
     def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
         """Lists all users or a group's members, sorted by name and without tokens and keys."""
@@ -80,7 +80,7 @@ class Users:
             self._calls,
             pb.ListUsersResponse,
             lambda: pb.ListUsersRequest(group=group, page_size=page_size),
-            lambda answer: (taken(User, user) for user in answer.users),
+            lambda answer: (from_message(User, user) for user in answer.users),
         )
         return Listing(call)
 
@@ -95,7 +95,7 @@ class Users:
             self._calls,
             pb.ListUsersResponse,
             lambda: pb.ListUsersRequest(expiring_within_s=within_s, page_size=page_size),
-            lambda answer: (taken(User, user) for user in answer.users),
+            lambda answer: (from_message(User, user) for user in answer.users),
         )
         return Listing(call)
 
@@ -170,7 +170,7 @@ class Users:
             label=label,
         )
         answer: pb.NewCredential = await self._calls.unary(request)
-        return taken(NewCredential, answer)
+        return from_message(NewCredential, answer)
 
     async def remove_key(
         self, user: str, key_id: str, *, request_id: str | None = None
@@ -205,7 +205,7 @@ class Users:
             self._calls,
             pb.ListGroupsResponse,
             lambda: pb.ListGroupsRequest(page_size=page_size),
-            lambda answer: (taken(UserGroup, group) for group in answer.groups),
+            lambda answer: (from_message(UserGroup, group) for group in answer.groups),
         )
         return Listing(call)
 
@@ -222,11 +222,11 @@ class Users:
             self._unconfirmed_tokens[key] = token
             raise
         self._unconfirmed_tokens.pop(key, None)
-        return dataclasses.replace(taken(NewCredential, answer), token=token)
+        return dataclasses.replace(from_message(NewCredential, answer), token=token)
 
     async def _change(self, request: Message) -> AccessChange:
         answer: access_pb2.AccessChange = await self._calls.unary(request)
-        return taken(AccessChange, answer)
+        return from_message(AccessChange, answer)
 
 
 def _token_options(label: str, ttl_s: float | None, never_expires: bool) -> pb.TokenOptions:

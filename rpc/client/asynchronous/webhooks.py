@@ -8,7 +8,7 @@ from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.webhook_types import Delivery, Webhook
 from quorepo.v1 import webhook_pb2 as pb
 
@@ -55,7 +55,7 @@ class Webhooks:
             replaces=replaces,
             unique=unique,
         )
-        return taken(Webhook, await self._calls.unary(request))
+        return from_message(Webhook, await self._calls.unary(request))
 
     async def remove(
         self, path: str, webhook: str = "", *, request_id: str | None = None
@@ -64,7 +64,7 @@ class Webhooks:
         request = pb.RemoveWebhookRequest(
             request_id=codecs.request_uuid(request_id), path=path, webhook=webhook
         )
-        return taken(AccessChange, await self._calls.unary(request))
+        return from_message(AccessChange, await self._calls.unary(request))
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Webhook]:
         """Lists the webhooks on a path and below it."""
@@ -72,7 +72,7 @@ class Webhooks:
             self._calls,
             pb.ListWebhooksResponse,
             lambda: pb.ListWebhooksRequest(path=path, page_size=page_size),
-            lambda answer: (taken(Webhook, webhook) for webhook in answer.webhooks),
+            lambda answer: (from_message(Webhook, webhook) for webhook in answer.webhooks),
         )
         return Listing(call)
 
@@ -80,7 +80,7 @@ class Webhooks:
         """Returns the oldest failing and latest finished deliveries, as of a few seconds ago."""
         request = pb.GetDeliveriesRequest(path=path, webhook=webhook)
         answer: pb.GetDeliveriesResponse = await self._calls.unary(request)
-        return tuple(taken(Delivery, each) for each in answer.deliveries)
+        return tuple(from_message(Delivery, each) for each in answer.deliveries)
 
     async def test(self, path: str, webhook: str = "") -> Delivery:
         """Sends a ping. The result's `state` says whether the receiver took it."""
@@ -91,7 +91,7 @@ class Webhooks:
         request = pb.SendDeliveryRequest(
             request_id=codecs.request_uuid(None), path=path, webhook=webhook, delivery=delivery
         )
-        return taken(Delivery, await self._calls.unary(request))
+        return from_message(Delivery, await self._calls.unary(request))
 
     async def skip(
         self, path: str, webhook: str = "", *, delivery: str, request_id: str | None = None
@@ -103,4 +103,4 @@ class Webhooks:
             webhook=webhook,
             delivery=delivery,
         )
-        return taken(AccessChange, await self._calls.unary(request))
+        return from_message(AccessChange, await self._calls.unary(request))

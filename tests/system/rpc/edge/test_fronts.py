@@ -40,7 +40,7 @@ from support.ssh import make_key, needs_openssh, ssh_command, with_key
 from support.waiting import PATIENCE_S, eventually, listens
 
 import quorepo
-from quorepo.rpc.common.methods import WARNING_HEADER, method_taking
+from quorepo.rpc.common.methods import WARNING_HEADER, method_for_request
 from quorepo.rpc.edge.fronts.routing import front_methods
 from quorepo.v1 import blob_pb2, commit_pb2, ref_pb2, repository_pb2
 
@@ -138,7 +138,7 @@ class Node:
 
     def begin(self, request, token=None, channel=None, timeout_s=PATIENCE_S):
         """Begins a gRPC call, and returns the stream of its encoded answers."""
-        stub = (channel or self.channel()).unary_stream(method_taking(request).path)
+        stub = (channel or self.channel()).unary_stream(method_for_request(request).path)
         metadata = [("authorization", f"Bearer {token or self.demo.token}"), (WARNING_HEADER, "1")]
         call = stub(request.SerializeToString(), metadata=metadata, timeout=timeout_s)
         self.stack.callback(call.cancel)
@@ -147,7 +147,7 @@ class Node:
     def post(self, connection, request, token=None):
         """Sends a Connect call, and returns its unread response."""
         body = json_format.MessageToJson(request)
-        target = method_taking(request).path
+        target = method_for_request(request).path
         self.send(connection, target, body, token, Content_Type="application/json")
         return connection.getresponse()
 
@@ -278,7 +278,7 @@ def test_every_read_call_and_page_is_answered_as_without_fronts(node, work, path
         cases += [(good(method, place), None) for place in ("absent", "a//b")]
         for field in REVISIONS:
             cases += [(copy.copy(bad), None) for bad in variants(good(method, path), field, b"no")]
-    assert {method_taking(request) for request, _ in cases} >= set(front_methods().values())
+    assert {method_for_request(request) for request, _ in cases} >= set(front_methods().values())
     channels = [node.channel("n1"), node.channel("n2")]
     connections = [node.connect(), http.client.HTTPConnection(node.demo.nodes["n2"].http[7:])]
     node.stack.callback(connections[1].close)

@@ -20,7 +20,7 @@ from quorepo.rpc.cli.backup.status import _print, backup_document
 from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.edge.metrics import BackupMetrics
 
 URL, DAY_MS = "file:///hidden", 86_400_000
@@ -105,7 +105,7 @@ def test_without_a_backup_the_lag_is_not_zero():
 def test_a_figure_that_no_node_can_know_is_not_known(group, line, kinds, capsys):
     status = backup_status(cluster(groups={0: group}), CONFIG)
     assert [one.kind for one in status.problems] == kinds
-    document = backup_document(taken(BackupStatus, status))
+    document = backup_document(from_message(BackupStatus, status))
     assert document["behind_s"] is document["groups"][0]["behind_entries"] is None
     _print(document)
     told = capsys.readouterr().out

@@ -12,7 +12,7 @@ from quorepo.cluster.state.levels import BASE_LEVEL, FINISH_UPGRADE
 from quorepo.rpc.cli.cluster.check.command import _setup_failure
 from quorepo.rpc.cli.cluster.check.scratch_repository import ScratchRepository
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.mirror_types import Mirror, MirrorFolder, MirrorRef, MirrorStatus
 from quorepo.rpc.client.tier_types import NodeEviction
 from quorepo.v1 import cluster_pb2, import_pb2, tier_pb2
@@ -95,8 +95,8 @@ def test_check_does_not_blame_the_folder_for_a_held_level():
 @pytest.mark.parametrize(("problem", "code"), [("", 0), ("is not reachable", 7)])
 def test_evict_is_partly_done_without_a_member(run, monkeypatch, problem, code):
     client_of(monkeypatch, "tier.command").tier.evict.return_value = [
-        taken(NodeEviction, tier_pb2.NodeEviction(node="n1", reachable=True)),
-        taken(NodeEviction, tier_pb2.NodeEviction(node="n2", problem=problem)),
+        from_message(NodeEviction, tier_pb2.NodeEviction(node="n1", reachable=True)),
+        from_message(NodeEviction, tier_pb2.NodeEviction(node="n2", problem=problem)),
     ]
     result = run("tier", "evict", "app", "--yes")
     assert (result.exit_code, "n2" in result.stdout) == (code, True)

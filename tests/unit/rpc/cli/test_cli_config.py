@@ -9,7 +9,7 @@ import pytest
 from support.cli import Run
 
 from quorepo.rpc.cli.demo.demo_folder import prepare
-from quorepo.rpc.config.config_environment import HIDDEN, hidden_secrets
+from quorepo.rpc.config.config_environment import HIDDEN, mask_secrets
 from quorepo.rpc.config.node_config import load_config
 from quorepo.storage.errors import ConfigError
 
@@ -130,7 +130,7 @@ def test_the_schema_knows_every_section(run: Run) -> None:
 
 
 def test_secrets_are_not_shown() -> None:
-    shown = hidden_secrets(
+    shown = mask_secrets(
         "x",
         {
             "join_token": "t", "secret": "s", "ca_key": "k", "tokens_file": "/etc/tokens",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorepo.rpc.cli.backup.archive_options import archive_failures, under_way
+from quorepo.rpc.cli.backup.archive_options import archive_failures, reporting_incomplete
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, EXIT_UNKNOWN, Failure, only_reading
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -69,6 +69,6 @@ def test_a_read_of_an_archive_has_no_conclusion():
 
 
 def test_incomplete_work_does_not_quote_that_nothing_was_changed():
-    with pytest.raises(Failure) as caught, under_way("the expiry"):
+    with pytest.raises(Failure) as caught, reporting_incomplete("the expiry"):
         raise Rejected("no x", unchanged=True)
     assert caught.value.message == "the expiry is not complete: no x"

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool
 from support.api.api_writes import PROTOS
 
-from quorepo.rpc.common.methods import all_methods, described, method_taking
+from quorepo.rpc.common.methods import all_methods, described, method_for_request
 from quorepo.v1 import options_pb2, ref_pb2
 
 Options = descriptor_pb2.MethodOptions
@@ -30,7 +30,7 @@ def test_every_method_states_its_facts_and_has_a_request_of_its_own():
     in_protos = sum(file.read_text().count("\n  rpc ") for file in PROTOS.glob("*.proto"))
     assert len(methods) == in_protos
     for method in methods:
-        assert method_taking(method.request()) == method
+        assert method_for_request(method.request()) == method
 
 
 @pytest.mark.parametrize("left_out", ["effect", "quick", "idempotency_level"])
@@ -39,7 +39,7 @@ def test_a_fact_that_is_not_stated_is_no_no(left_out):
     file.message_type.add(name="Nothing")
     service = file.service.add(name="NewService")
     options = service.method.add(name="New", input_type="Nothing", output_type="Nothing").options
-    options.CopyFrom(method_taking(ref_pb2.ListRefsRequest()).descriptor.GetOptions())
+    options.CopyFrom(method_for_request(ref_pb2.ListRefsRequest()).descriptor.GetOptions())
     facts = options.Extensions[options_pb2.call]
     (options if left_out == "idempotency_level" else facts).ClearField(left_out)
     pool = descriptor_pool.DescriptorPool()

@@ -15,7 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from quorepo import errors, types
 from quorepo.rpc.client import access_types, cluster_types, codecs, content_codecs
-from quorepo.rpc.client.by_name import taken, utc_time
+from quorepo.rpc.client.by_name import from_message, utc_time
 from quorepo.rpc.common.methods import all_services
 from quorepo.v1 import cluster_pb2, commit_pb2
 
@@ -158,12 +158,12 @@ def filled(descriptor: Any) -> Any:
 
 # Of the classes with defaults, where a field that the codec forgets is no error.
 CODECS = {
-    "BlobInfo": lambda message: taken(types.BlobInfo, message),
+    "BlobInfo": lambda message: from_message(types.BlobInfo, message),
     "Commit": content_codecs.commit,
     "Event": lambda message: codecs.event(b"cursor", message),
     "FileChange": content_codecs.file_change,
     "MergeCheck": codecs.merge_check,
-    "MintedToken": lambda message: taken(types.MintedToken, message),
+    "MintedToken": lambda message: from_message(types.MintedToken, message),
     "Ref": codecs.ref,
     "TreeEntry": content_codecs.tree_entry,
 }
@@ -172,7 +172,7 @@ CODECS = {
 @pytest.mark.parametrize("name", [*CODECS, *access_types.__all__, *cluster_types.__all__])
 def test_every_field_is_taken_from_the_message(name: str) -> None:
     message = filled(messages(name)[0])
-    made = CODECS[name](message) if name in CODECS else taken(CLASSES[name], message)
+    made = CODECS[name](message) if name in CODECS else from_message(CLASSES[name], message)
     assert [field for field, value in dataclasses.asdict(made).items() if not value] == []
 
 
@@ -212,7 +212,7 @@ def test_a_commit_is_converted_with_few_calls() -> None:
 @pytest.mark.parametrize("age", [None, 0])
 def test_an_optional_number_tells_zero_from_nothing(age: int | None) -> None:
     message = cluster_pb2.ServingStatus(state_age_ms=age)
-    assert taken(types.ServingStatus, message).state_age_ms == age
+    assert from_message(types.ServingStatus, message).state_age_ms == age
 
 
 def test_equality_ignores_only_what_depends_on_the_call_or_its_node():
