@@ -25,7 +25,7 @@ from quorepo.rpc.client.access_types import (
     Grant,
     Issuer,
 )
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role, TokenOperation
 from quorepo.rpc.client.synchronous.calls import Calls
@@ -82,12 +82,12 @@ class Access:
         return self._change(pb.RevokeGrantRequest(**asked))
 
     def list(self, path: str = "/", *, subject: str = "", page_size: int = 1000) -> Listing[Grant]:
-        """The grants on a path and below it, in the order of their subjects."""
+        """Lists the grants on a path and below it, sorted by subject."""
         call = PagedCall(
             self._calls,
             pb.ListGrantsResponse,
             lambda: pb.ListGrantsRequest(path=path, subject=subject, page_size=page_size),
-            lambda answer: (taken(Grant, grant) for grant in answer.grants),
+            lambda answer: (from_message(Grant, grant) for grant in answer.grants),
         )
         return Listing(call)
 
@@ -97,20 +97,20 @@ class Access:
             self._calls,
             pb.ListAccessResponse,
             lambda: pb.ListAccessRequest(path=path, page_size=page_size),
-            lambda answer: (taken(AccessEntry, entry) for entry in answer.entries),
+            lambda answer: (from_message(AccessEntry, entry) for entry in answer.entries),
         )
         return Listing(call)
 
     def check(self, subject: str, path: str) -> AccessCheck:
-        """The role of a subject on a path, and the grants that decide it."""
+        """Returns the role of a subject on a path, and the grants that decide it."""
         request = pb.CheckAccessRequest(user=subject, path=path)
         answer: pb.CheckAccessResponse = self._calls.unary(request)
-        found = taken(AccessCheck, answer)
+        found = from_message(AccessCheck, answer)
         return found if answer.file_role else dataclasses.replace(found, file_role="")
 
     def caller(self) -> Caller:
         """Returns the identity behind this client's credential."""
-        return taken(Caller, self._calls.unary(pb.GetCallerRequest()))
+        return from_message(Caller, self._calls.unary(pb.GetCallerRequest()))
 
     def mint_token(
         self,
@@ -122,13 +122,15 @@ class Access:
         ttl_s: float | None = None,
         also_read: str | Sequence[str] = (),
     ) -> MintedToken:
-        """A token for one path. It opens no more than the caller may at the moment of its use.
+        """Mints a short-lived token for one path.
+
+        It never allows more than the caller may do when it is used.
 
         Args:
             write: False: the token only reads.
             refs: patterns of the only refs that the token may change. It still reads all refs.
             as_name: changes are recorded as `CALLER:as_name`. It gives no rights.
-            ttl_s: None: an hour. The token ends with the caller's own token at the latest.
+            ttl_s: None: an hour. The token expires with the caller's own token at the latest.
             also_read: more paths, which it only reads, such as the source of a fork.
         """
         request = pb.MintTokenRequest(options=mint_options(write, as_name, ttl_s, also_read))
@@ -137,10 +139,10 @@ class Access:
         else:
             request.path = path
         answer = self._calls.unary(request, attempts=self._calls.attempts(""))  # stores nothing
-        return taken(MintedToken, answer)
+        return from_message(MintedToken, answer)
 
     def rotate_signing_key(self, *, request_id: str | None = None) -> AccessChange:
-        """Replaces the cluster's key, which ends all tokens and bundle URLs that it signed."""
+        """Replaces the cluster's key, which revokes all tokens and bundle URLs that it signed."""
         request = pb.RotateSigningKeyRequest(request_id=codecs.request_uuid(request_id))
         return self._change(request)
 
@@ -185,7 +187,7 @@ class Access:
             request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace
         )
         answer: pb.AddIssuerResponse = self._calls.unary(request)
-        return taken(AddedIssuer, answer)
+        return from_message(AddedIssuer, answer)
 
     def add_oidc_issuer(
         self,
@@ -201,7 +203,7 @@ class Access:
         replace: bool = False,
         request_id: str | None = None,
     ) -> AddedIssuer:
-        """Registers an OpenID Connect issuer. Its tokens open nothing until `bind`.
+        """Registers an OpenID Connect issuer. Its tokens give no access until `bind`.
 
         Args:
             url: the claim `iss` of its tokens.
@@ -231,7 +233,7 @@ class Access:
             jwks=jwks or "",
         )
         answer: pb.AddIssuerResponse = self._calls.unary(request)
-        return taken(AddedIssuer, answer)
+        return from_message(AddedIssuer, answer)
 
     def bind(
         self,
@@ -276,21 +278,21 @@ class Access:
         return self._change(request)
 
     def unbind(self, issuer: str, name: str, *, request_id: str | None = None) -> AccessChange:
-        """Removes a binding, which ends the rights that it gave."""
+        """Removes a binding, which revokes the rights that it granted."""
         request = pb.RemoveBindingRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=issuer, binding_name=name
         )
         return self._change(request)
 
     def issuers(self) -> tuple[Issuer, ...]:
-        """All issuers, in the order of their names."""
+        """Returns all issuers, sorted by name."""
         answer: pb.ListIssuersResponse = self._calls.unary(pb.ListIssuersRequest())
-        return tuple(taken(Issuer, issuer) for issuer in answer.issuers)
+        return tuple(from_message(Issuer, issuer) for issuer in answer.issuers)
 
     def revoke_issued(
         self, name: str, *, sub: str | None = None, request_id: str | None = None
     ) -> AccessChange:
-        """Ends the tokens that an issuer has signed until now: all, or those of one `sub`."""
+        """Revokes the tokens that an issuer has signed so far: all, or those of one `sub`."""
         if sub == "":  # a node would end them all
             raise InvalidArgument.unsent("sub is empty: leave it out to revoke all tokens")
         request = pb.RevokeIssuedRequest(
@@ -299,11 +301,11 @@ class Access:
         return self._change(request)
 
     def remove_issuer(self, name: str, *, request_id: str | None = None) -> AccessChange:
-        """Removes an issuer, which ends all of its tokens."""
+        """Removes an issuer, which revokes all of its tokens."""
         request = pb.RemoveIssuerRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=name
         )
         return self._change(request)
 
     def _change(self, request: Message) -> AccessChange:
-        return taken(AccessChange, self._calls.unary(request))
+        return from_message(AccessChange, self._calls.unary(request))

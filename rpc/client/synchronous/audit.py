@@ -39,8 +39,9 @@ class Audit:
         page_size: int = 1000,
         token: str = "",
     ) -> Iterator[AuditPage]:
-        """The records of a path, for its admins. A page may be empty; its `nodes` say whose
-        refusals and reads are missing.
+        """Yields pages of a path's audit records; only for its admins.
+
+        A page may be empty; its `nodes` say whose refusals and reads are missing.
 
         Args:
             path: one repository (`team/app`), all below a path (`team/`), or `/`.

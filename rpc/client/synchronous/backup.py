@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from quorepo.rpc.client.backup_types import BackupStatus
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.v1 import backup_pb2 as pb
 
@@ -19,9 +19,9 @@ class Backup:
         self._calls = calls
 
     def status(self) -> BackupStatus:
-        """How far the archive is behind, and what is wrong with the backup."""
+        """Returns how far the backup is behind, and its problems."""
         answer = self._calls.unary(pb.GetBackupStatusRequest())
-        return taken(BackupStatus, answer.status)
+        return from_message(BackupStatus, answer.status)
 
     def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
         """Returns when the archive can restore everything that was acknowledged before the call.
@@ -32,4 +32,4 @@ class Backup:
         answer: pb.BackupNowResponse = self._calls.unary(
             pb.BackupNowRequest(base=base), timeout_s=timeout_s
         )
-        return taken(BackupStatus, answer.status)
+        return from_message(BackupStatus, answer.status)

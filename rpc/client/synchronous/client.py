@@ -122,7 +122,7 @@ class Client:
 
     @classmethod
     def with_options(cls, options: ClientOptions) -> Self:
-        """Makes a client from ready options, for quorepo's own commands.
+        """Creates a client from a ClientOptions, for quorepo's own commands.
 
         It checks nothing, and takes nothing from the environment.
         """
@@ -162,7 +162,10 @@ class Client:
         return self._calls.call(request, consistency, timeout_s)
 
     def serves(self) -> bool:
-        """Whether the node of some endpoint serves now. It waits for none, and needs no token."""
+        """Returns whether any endpoint's node passes its health check.
+
+        It does not wait for one, and needs no token.
+        """
         return self._transport.serves()
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any
 
 from quorepo.rpc.client import codecs, content_codecs
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.content_types import (
     BlameHunk,
@@ -46,7 +46,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> Commit:
-        """One commit.
+        """Returns one commit.
 
         Raises:
             NotFound
@@ -62,7 +62,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> SignedBytes:
-        """The signature of a commit and the bytes that it signs; nothing is verified.
+        """Returns a commit's signature and the bytes that it signs, without verifying them.
 
         Raises:
             NotFound, LimitExceeded
@@ -90,7 +90,7 @@ class Commits:
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[Commit]:
-        """The commits that `git log` lists, fetched page by page on demand.
+        """Lists commits as `git log` does, fetching pages on demand.
 
         Args:
             revisions: where the walk begins; none: HEAD.
@@ -129,7 +129,7 @@ class Commits:
         return Listing(call)
 
     def pushed(self, repository: str) -> Listing[Commit]:
-        """The commits that a change brings, and no visible ref had; needs a callback's token."""
+        """Lists a pending change's commits that no visible ref had; needs a callback's token."""
         return self.list(repository, "@{after}", exclusions=["@{before}"])
 
     def count(
@@ -145,7 +145,7 @@ class Commits:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> int:
-        """How many commits `list` has; counting stops at `count_max`, if that is not 0."""
+        """Counts the commits that `list` would return; stops at `count_max`, unless that is 0."""
         request = pb.CountCommitsRequest(
             repository=repository,
             **_tips(source_repository, revisions),
@@ -169,7 +169,7 @@ class Commits:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> DivergingCounts:
-        """How many commits each of two histories has that the other has not.
+        """Counts the commits that only one of two revisions reaches, for each side.
 
         Args:
             count_max: of both together; counting stops there; 0: no bound.
@@ -195,7 +195,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> Commit | None:
-        """The last commit that changed a file or folder; None: no commit ever had it."""
+        """Returns the last commit that changed a file or folder; None if no commit ever had it."""
         request = pb.GetLastCommitForPathRequest(
             repository=repository, commit=codecs.to_bytes(commit), path=codecs.to_bytes(path)
         )
@@ -211,10 +211,10 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> CommitStats:
-        """How many files and lines a commit changed against its first parent."""
+        """Counts the files and lines that a commit changed against its first parent."""
         request = pb.GetCommitStatsRequest(repository=repository, commit=codecs.to_bytes(commit))
         answer: pb.GetCommitStatsResponse = self._calls.unary(request, consistency=consistency)
-        return taken(CommitStats, answer)
+        return from_message(CommitStats, answer)
 
     def check_objects(
         self,
@@ -223,7 +223,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> tuple[FoundObject, ...]:
-        """The object of each revision, in order; a revision that names nothing is no error."""
+        """Resolves each revision to its object, in order; an unknown revision is no error."""
         request = pb.CheckObjectsExistRequest(
             repository=repository, revisions=[codecs.to_bytes(revision) for revision in revisions]
         )
@@ -238,7 +238,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> bool:
-        """Whether a commit is in the history of another; it is in its own."""
+        """Returns whether a commit is an ancestor of another, or the same commit."""
         request = pb.IsAncestorRequest(
             repository=repository,
             ancestor=codecs.to_bytes(ancestor),
@@ -259,7 +259,7 @@ class Commits:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[TreeEntry]:
-        """The entries of a folder, or all entries below it; page by page.
+        """Lists a folder's tree entries, or recursively all entries below it.
 
         Args:
             with_folders: with `recursive`: folders too, each before what is in it.
@@ -290,7 +290,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> TreeEntry:
-        """The entry at one path of a commit.
+        """Returns the tree entry at one path of a commit.
 
         Raises:
             NotFound
@@ -310,7 +310,7 @@ class Commits:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[bytes]:
-        """The paths of all files below a folder, in order, without submodules; page by page."""
+        """Lists the paths of all files below a folder, in order, without submodules."""
         call = PagedCall(
             self._calls,
             pb.ListFilesResponse,
@@ -337,7 +337,7 @@ class Commits:
         matches_max: int = 100,
         consistency: Consistency | None = None,
     ) -> SearchResult:
-        """Lines of files that have a text, or match a regular expression of Python over UTF-8.
+        """Searches a commit's files for a text, or for a Python regular expression over UTF-8.
 
         The search is bounded by matches, bytes and time: look at `truncated_by`.
 
@@ -354,7 +354,7 @@ class Commits:
             matches_max=matches_max,
         )
         answer: pb.SearchContentResponse = self._calls.unary(request, consistency=consistency)
-        return taken(SearchResult, answer)
+        return from_message(SearchResult, answer)
 
     def blame(
         self,
@@ -366,7 +366,7 @@ class Commits:
         last_line: int = 0,
         consistency: Consistency | None = None,
     ) -> Iterator[BlameHunk]:
-        """Which commit each line of a file comes from, in the order of the lines.
+        """Yields a file's hunks in order, each with the commit that its lines come from.
 
         Args:
             last_line: included; 0: to the end.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.lfs_types import LfsFile, LfsLock
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.synchronous.calls import Calls
@@ -31,12 +31,12 @@ class Lfs:
     def files(
         self, repository: str, *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[LfsFile]:
-        """The files that a repository stores, in the order of their ids; page by page."""
+        """Lists the LFS files that a repository stores, sorted by id."""
         call = PagedCall(
             self._calls,
             pb.ListLfsFilesResponse,
             lambda: pb.ListLfsFilesRequest(repository=repository, page_size=page_size),
-            lambda answer: (taken(LfsFile, row) for row in answer.files),
+            lambda answer: (from_message(LfsFile, row) for row in answer.files),
             consistency,
         )
         return Listing(call)
@@ -49,7 +49,7 @@ class Lfs:
         oid_sha256: str,
         timeout_s: float | None = None,
     ) -> None:
-        """Gives a repository the file whose content has this SHA-256, in hex. A retry is harmless.
+        """Uploads an LFS file, whose content must have this SHA-256, in hex. A retry is harmless.
 
         Raises:
             InvalidArgument: the content has another SHA-256; nothing was stored.
@@ -73,12 +73,12 @@ class Lfs:
     def locks(
         self, repository: str, *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[LfsLock]:
-        """The locks of a repository, in the order of their paths; page by page."""
+        """Lists a repository's LFS locks, sorted by path."""
         call = PagedCall(
             self._calls,
             pb.ListLfsLocksResponse,
             lambda: pb.ListLfsLocksRequest(repository=repository, page_size=page_size),
-            lambda answer: (taken(LfsLock, row) for row in answer.locks),
+            lambda answer: (from_message(LfsLock, row) for row in answer.locks),
             consistency,
         )
         return Listing(call)
@@ -94,4 +94,4 @@ class Lfs:
             force=force,
         )
         answer: pb.DeleteLfsLockResponse = self._calls.unary(request)
-        return taken(LfsLock, answer.lock)
+        return from_message(LfsLock, answer.lock)

@@ -50,7 +50,7 @@ class Refs:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Ref]:
-        """Refs in order, fetched page by page on demand.
+        """Lists refs in order, fetching pages on demand.
 
         Args:
             pointing_at: only refs that have, or whose tag leads to, what this revision names.
@@ -77,7 +77,7 @@ class Refs:
     def get(
         self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> Ref:
-        """`HEAD` or a ref by its full name.
+        """Returns `HEAD`, or a ref by its full name.
 
         Raises:
             NotFound
@@ -89,7 +89,7 @@ class Refs:
     def exists(
         self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> bool:
-        """Whether there is a ref of this full name, or `HEAD` leads to something."""
+        """Returns whether a ref of this full name exists; for `HEAD`, whether it resolves."""
         request = pb.CheckRefExistsRequest(repository=repository, name=codecs.to_bytes(name))
         answer: pb.CheckRefExistsResponse = self._calls.unary(request, consistency=consistency)
         return answer.exists
@@ -97,7 +97,7 @@ class Refs:
     def default_branch(
         self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
-        """The target of HEAD."""
+        """Returns the branch that HEAD points to."""
         request = pb.GetDefaultBranchRequest(repository=repository)
         answer: pb.GetDefaultBranchResponse = self._calls.unary(request, consistency=consistency)
         return DefaultBranch(answer.name, answer.oid)
@@ -111,7 +111,7 @@ class Refs:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Ref]:
-        """The refs whose history has a commit, in order of their names, page by page."""
+        """Lists the refs whose history contains a commit, sorted by name."""
         call = PagedCall(
             self._calls,
             pb.ListRefsContainingResponse,
@@ -158,7 +158,7 @@ class Refs:
     def update_many(
         self, transactions: Sequence[RefTransaction]
     ) -> tuple[RefTransactionOutcome, ...]:
-        """Many transactions of `update` in one call, of one or several repositories.
+        """Runs many transactions of `update` in one call, in one or several repositories.
 
         The transactions are independent, and no order is promised between them. A transaction that
         was refused, or whose outcome is not known, raises nothing: look at `error` of its outcome.
@@ -181,7 +181,9 @@ class Refs:
             answer: pb.BatchUpdateRefsResponse = self._calls.unary(batch, attempts=attempts)
         except OutcomeUnknown:
             return tuple(
-                RefTransactionOutcome(request.request_id, attempts.of_one(request.request_id))
+                RefTransactionOutcome(
+                    request.request_id, attempts.batch_item_error(request.request_id)
+                )
                 for request in requests
             )
         return tuple(map(self._outcome, answer.items))
@@ -218,10 +220,10 @@ class Refs:
         consistency: Consistency | None = None,
         mark_forced: bool = False,
     ) -> Listing[RefLogEntry]:
-        """The changes of all refs or of one ref, the newest first. Needs the right to write.
+        """Lists the changes of all refs or of one ref, newest first. Needs the right to write.
 
         Args:
-            mark_forced: tell in `forced` whether a change needed `git push --force`.
+            mark_forced: report in `forced` whether a change needed `git push --force`.
         """
         call = PagedCall(
             self._calls,
@@ -327,7 +329,7 @@ class Refs:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> tuple[str, ...]:
-        """The best common ancestors of two or more commits; none: no common history.
+        """Returns the best common ancestors of two or more commits; empty for unrelated histories.
 
         Args:
             source_repository: another repository, which has the last of `commits`.

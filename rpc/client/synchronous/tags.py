@@ -22,7 +22,7 @@ class Tags:
     def get(
         self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
     ) -> Tag:
-        """An annotated tag by its name or its object id.
+        """Returns an annotated tag by its name or its object id.
 
         Raises:
             NotFound
@@ -35,7 +35,7 @@ class Tags:
     def signed_bytes(
         self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
     ) -> SignedBytes:
-        """The signature of an annotated tag and the bytes that it signs; nothing is verified.
+        """Returns a tag's signature and the bytes that it signs, without verifying them.
 
         Raises:
             NotFound, LimitExceeded

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.tier_types import NodeEviction, TierFiles, TierPlace, TierStatus
 from quorepo.v1 import tier_pb2 as pb
@@ -21,23 +21,23 @@ class Tier:
         self._calls = calls
 
     def status(self) -> TierStatus:
-        """How much is stored, and how much waits."""
-        return taken(TierStatus, (self._calls.unary(pb.GetTierStatusRequest())).status)
+        """Returns how much is in object storage, and how much awaits its upload."""
+        return from_message(TierStatus, (self._calls.unary(pb.GetTierStatusRequest())).status)
 
     def enable(self) -> TierStatus:
         """Makes the empty store at `tier.url` this cluster's tier. This cannot be undone."""
-        return taken(TierStatus, (self._calls.unary(pb.EnableTierRequest())).status)
+        return from_message(TierStatus, (self._calls.unary(pb.EnableTierRequest())).status)
 
     def evict(self, repository: str, *, timeout_s: float = 600.0) -> list[NodeEviction]:
-        """Stores a repository now, and returns when all reachable nodes have freed its files."""
+        """Uploads a repository now, and waits until all reachable nodes have freed its files."""
         request = pb.EvictRepositoryRequest(repository=repository)
         answer = self._calls.unary(request, timeout_s=timeout_s)
-        return [taken(NodeEviction, node) for node in answer.nodes]
+        return [from_message(NodeEviction, node) for node in answer.nodes]
 
     def files(self, *, page_token: str = "") -> TierFiles:
-        """A page of the files that are stored or wait, for `quorepo tier expire`."""
+        """Returns a page of the files that are uploaded or it, for `quorepo tier expire`."""
         request = pb.ListTierFilesRequest(page_token=page_token)
-        return taken(TierFiles, self._calls.unary(request))
+        return from_message(TierFiles, self._calls.unary(request))
 
     def release(self, place: TierPlace, files: Sequence[str]) -> list[str]:
         """Has the cluster release unneeded files for `quorepo tier expire`; returns those

@@ -32,7 +32,7 @@ class Transfers:
     def upload_pack_refs(
         self, repository: str, *, git_protocol: str = "version=2", timeout_s: float | None = None
     ) -> bytes:
-        """The start of a fetch: the capabilities of protocol 2, or the refs of 0 and 1.
+        """Returns a fetch's advertisement: the capabilities in protocol 2, the refs in 0 and 1.
 
         Raises:
             NotFound, InvalidArgument, Unavailable
@@ -49,7 +49,7 @@ class Transfers:
         git_protocol: str = "version=2",
         timeout_s: float | None = None,
     ) -> Iterator[bytes]:
-        """The answer to one request of a fetch, in chunks as they come.
+        """Sends one request of a fetch, and yields the response in chunks.
 
         What git's protocol has words for is part of the answer: a want that is not there.
 
@@ -61,7 +61,7 @@ class Transfers:
         yield from self._exchange(pb.UploadPackRequest, header, body, timeout_s)
 
     def receive_pack_refs(self, repository: str, *, timeout_s: float | None = None) -> bytes:
-        """The start of a push: the refs and the server's capabilities.
+        """Returns a push's advertisement: the refs and the server's capabilities.
 
         Raises:
             NotFound, PermissionDenied, Unavailable
@@ -78,7 +78,7 @@ class Transfers:
         timeout_s: float | None = None,
         request_id: str | None = None,
     ) -> Iterator[bytes]:
-        """The answer to a push, in chunks: git's report, when the capabilities ask for one.
+        """Sends a push, and yields git's status report in chunks, if the push asked for one.
 
         A refused ref and a bad pack are part of the report. If a ref's outcome is unknown, it has
         no line there, and OutcomeUnknown is raised after the report.

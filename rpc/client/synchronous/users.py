@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_arguments import lifetime_s, role_value, user_public_key
 from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, UserGroup
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.errors import InvalidArgument, OutcomeUnknown
 from quorepo.rpc.client.literals import Role
 from quorepo.rpc.client.synchronous.calls import Calls
@@ -67,43 +67,46 @@ class Users:
         return self._with_new_token(request, token)
 
     def get(self, user: str) -> User:
-        """One user, with groups, tokens and keys.
+        """Returns one user, with groups, tokens and keys.
 
         Raises:
             NotFound
         """
         request = pb.GetUserRequest(user=user)
-        return taken(User, self._calls.unary(request))
+        return from_message(User, self._calls.unary(request))
 
     def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
-        """All users, or the members of a group, by name and without their tokens and keys."""
+        """Lists all users or a group's members, sorted by name and without tokens and keys."""
         call = PagedCall(
             self._calls,
             pb.ListUsersResponse,
             lambda: pb.ListUsersRequest(group=group, page_size=page_size),
-            lambda answer: (taken(User, user) for user in answer.users),
+            lambda answer: (from_message(User, user) for user in answer.users),
         )
         return Listing(call)
 
     def expiring(self, within_s: float = 14 * 86_400, *, page_size: int = 100) -> Listing[User]:
-        """The enabled users whose tokens or keys expire within this time, each with only those."""
+        """Lists the enabled users with tokens or keys that expire within this time.
+
+        Each has only those tokens and keys.
+        """
         if not within_s > 0:
             raise InvalidArgument.unsent("the time to look ahead must be above 0")
         call = PagedCall(
             self._calls,
             pb.ListUsersResponse,
             lambda: pb.ListUsersRequest(expiring_within_s=within_s, page_size=page_size),
-            lambda answer: (taken(User, user) for user in answer.users),
+            lambda answer: (from_message(User, user) for user in answer.users),
         )
         return Listing(call)
 
     def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
-        """Shuts a user out. Tokens, keys and grants stay."""
+        """Blocks a user's access. Tokens, keys and grants stay."""
         request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)
         return self._change(request)
 
     def enable(self, user: str, *, request_id: str | None = None) -> AccessChange:
-        """Lets a disabled user in again."""
+        """Re-enables a disabled user."""
         request = pb.DisableUserRequest(
             request_id=codecs.request_uuid(request_id), user=user, enable=True
         )
@@ -123,7 +126,7 @@ class Users:
         never_expires: bool = False,
         request_id: str | None = None,
     ) -> NewCredential:
-        """Gives a user another token. This client makes it and sends only its digest.
+        """Creates another token for a user. This client makes it and sends only its digest.
 
         Args:
             ttl_s: None: a year.
@@ -142,7 +145,7 @@ class Users:
     def revoke_token(
         self, user: str, token_id: str, *, request_id: str | None = None
     ) -> AccessChange:
-        """Ends a token, the tokens that were minted with it, and their connections."""
+        """Revokes a token and the tokens minted with it, and closes their connections."""
         request = pb.RevokeTokenRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=token_id
         )
@@ -151,7 +154,7 @@ class Users:
     def add_key(
         self, user: str, public_key: str | bytes, *, label: str = "", request_id: str | None = None
     ) -> NewCredential:
-        """Gives a user an SSH key, or an armored OpenPGP key for signed commits.
+        """Adds a user's SSH key, or an armored OpenPGP key for signed commits.
 
         Args:
             public_key: the content of a file such as ~/.ssh/id_ed25519.pub.
@@ -168,10 +171,10 @@ class Users:
             label=label,
         )
         answer: pb.NewCredential = self._calls.unary(request)
-        return taken(NewCredential, answer)
+        return from_message(NewCredential, answer)
 
     def remove_key(self, user: str, key_id: str, *, request_id: str | None = None) -> AccessChange:
-        """Ends an SSH key and its connections. `key_id` may also be its fingerprint."""
+        """Removes an SSH key, and closes its connections. `key_id` may also be its fingerprint."""
         request = pb.RemoveKeyRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=key_id
         )
@@ -194,12 +197,12 @@ class Users:
         return self._change(request)
 
     def groups(self, *, page_size: int = 1000) -> Listing[UserGroup]:
-        """Groups in the order of their names."""
+        """Lists the groups, sorted by name."""
         call = PagedCall(
             self._calls,
             pb.ListGroupsResponse,
             lambda: pb.ListGroupsRequest(page_size=page_size),
-            lambda answer: (taken(UserGroup, group) for group in answer.groups),
+            lambda answer: (from_message(UserGroup, group) for group in answer.groups),
         )
         return Listing(call)
 
@@ -216,11 +219,11 @@ class Users:
             self._unconfirmed_tokens[key] = token
             raise
         self._unconfirmed_tokens.pop(key, None)
-        return dataclasses.replace(taken(NewCredential, answer), token=token)
+        return dataclasses.replace(from_message(NewCredential, answer), token=token)
 
     def _change(self, request: Message) -> AccessChange:
         answer: access_pb2.AccessChange = self._calls.unary(request)
-        return taken(AccessChange, answer)
+        return from_message(AccessChange, answer)
 
 
 def _token_options(label: str, ttl_s: float | None, never_expires: bool) -> pb.TokenOptions:

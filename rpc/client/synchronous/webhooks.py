@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange
-from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.webhook_types import Delivery, Webhook
@@ -56,7 +56,7 @@ class Webhooks:
             replaces=replaces,
             unique=unique,
         )
-        return taken(Webhook, self._calls.unary(request))
+        return from_message(Webhook, self._calls.unary(request))
 
     def remove(
         self, path: str, webhook: str = "", *, request_id: str | None = None
@@ -65,23 +65,23 @@ class Webhooks:
         request = pb.RemoveWebhookRequest(
             request_id=codecs.request_uuid(request_id), path=path, webhook=webhook
         )
-        return taken(AccessChange, self._calls.unary(request))
+        return from_message(AccessChange, self._calls.unary(request))
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Webhook]:
-        """The webhooks on a path and below it."""
+        """Lists the webhooks on a path and below it."""
         call = PagedCall(
             self._calls,
             pb.ListWebhooksResponse,
             lambda: pb.ListWebhooksRequest(path=path, page_size=page_size),
-            lambda answer: (taken(Webhook, webhook) for webhook in answer.webhooks),
+            lambda answer: (from_message(Webhook, webhook) for webhook in answer.webhooks),
         )
         return Listing(call)
 
     def deliveries(self, path: str, webhook: str = "") -> tuple[Delivery, ...]:
-        """The oldest failing and the latest finished deliveries, as of a few seconds ago."""
+        """Returns the oldest failing and latest finished deliveries, as of a few seconds ago."""
         request = pb.GetDeliveriesRequest(path=path, webhook=webhook)
         answer: pb.GetDeliveriesResponse = self._calls.unary(request)
-        return tuple(taken(Delivery, each) for each in answer.deliveries)
+        return tuple(from_message(Delivery, each) for each in answer.deliveries)
 
     def test(self, path: str, webhook: str = "") -> Delivery:
         """Sends a ping. The result's `state` says whether the receiver took it."""
@@ -92,16 +92,16 @@ class Webhooks:
         request = pb.SendDeliveryRequest(
             request_id=codecs.request_uuid(None), path=path, webhook=webhook, delivery=delivery
         )
-        return taken(Delivery, self._calls.unary(request))
+        return from_message(Delivery, self._calls.unary(request))
 
     def skip(
         self, path: str, webhook: str = "", *, delivery: str, request_id: str | None = None
     ) -> AccessChange:
-        """Gives up a failing delivery, or acknowledges a loss."""
+        """Abandons a failing delivery, or acknowledges that events were lost."""
         request = pb.SkipDeliveryRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
             webhook=webhook,
             delivery=delivery,
         )
-        return taken(AccessChange, self._calls.unary(request))
+        return from_message(AccessChange, self._calls.unary(request))
