@@ -4,7 +4,7 @@ import pytest
 from support.repositories.small_histories import SmallHistory
 
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.pushed_commits import DescribePush
+from quorepo.storage.history.outbound.pushed_commits import DescribePush
 
 
 @pytest.mark.parametrize(
