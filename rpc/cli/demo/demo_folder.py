@@ -1,5 +1,7 @@
 """Creates a demo's folder, with each node's configuration, secrets and listen addresses.
 
+The files, where D is the folder:
+
     D/layout.json                 how many nodes, which base port, ephemeral or not; never changes
     D/config/<node>.toml          written at every start, for two nodes more than are started
     D/secrets/admin-token, tokens  made once, mode 0600, outside every data directory
