@@ -9,7 +9,7 @@ _PIECE_BYTES = 16 * 1024
 _XOR_BYTES_MAX = 256  # so few bytes are compared faster as two numbers
 
 
-def common_start(one: bytes, other: bytes) -> int:
+def common_prefix_length(one: bytes, other: bytes) -> int:
     """Returns the length of the common prefix."""
     low, high = 0, min(len(one), len(other))
     while high - low > _XOR_BYTES_MAX:
@@ -23,7 +23,7 @@ def common_start(one: bytes, other: bytes) -> int:
     return high - (difference.bit_length() + 7) // 8
 
 
-def common_end(one: bytes, other: bytes, at_most: int) -> int:
+def common_suffix_length(one: bytes, other: bytes, at_most: int) -> int:
     """Returns the length of the common suffix."""
     low, high = 0, at_most
     while high - low > _XOR_BYTES_MAX:

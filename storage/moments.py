@@ -80,7 +80,7 @@ def _parse(text: str) -> Moment:
         raise InvalidArgument(f"{shown} is no time: {error}", next_step=_EXAMPLE) from None
 
 
-def undated_period(after_ms: int, until_ms: int) -> tuple[str, str]:
+def wrong_clock_message(after_ms: int, until_ms: int) -> tuple[str, str]:
     """Returns an error's cause and advice for a requested time that falls into a period in which
     the cluster's clock was wrong.
     """

@@ -28,14 +28,14 @@ from typing import IO, Final, cast
 
 from quorepo.storage.disk.mapped_files import report_bus_errors
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
-from quorepo.storage.git.builder.fetch_jobs import forget_visible
+from quorepo.storage.git.builder.fetch_jobs import clear_reachability_cache
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
-from quorepo.storage.processes.garbage import collect_seldom, freeze_imports, release_memory
-from quorepo.storage.processes.heartbeat import offer_stacks
+from quorepo.storage.processes.garbage import freeze_imports, reduce_gc_frequency, release_memory
+from quorepo.storage.processes.heartbeat import register_stack_dump
 from quorepo.storage.processes.logs import LogLevel, configure_logging
 from quorepo.storage.processes.process import die_with_parent, raise_oom_score
-from quorepo.storage.processes.sampler import FOLDER_VARIABLE, offer_samples
+from quorepo.storage.processes.sampler import FOLDER_VARIABLE, start_profiler_thread
 from quorepo.storage.workers.job_frames import (
     decode,
     encode,
@@ -74,9 +74,9 @@ def main(parent: int, log_level: LogLevel) -> int:
     """Serves until standard input ends; returns the exit code."""
     die_with_parent(parent)
     report_bus_errors()
-    collect_seldom()
-    offer_samples("worker")
-    offer_stacks(sys.stderr.fileno())
+    reduce_gc_frequency()
+    start_profiler_thread("worker")
+    register_stack_dump(sys.stderr.fileno())
     configure_logging("worker", level=log_level)
     requests, answers = take_over_pipes()
     first = read_body(requests)
@@ -132,8 +132,8 @@ def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _close_removed_packs() -> None:
-    if process_cache().let_removed_go():
-        forget_visible()
+    if process_cache().drop_deleted_packs():
+        clear_reachability_cache()
         gc.collect()  # jobs leave cycles that hold packs, and an idle process collects nothing
 
 

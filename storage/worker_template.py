@@ -21,7 +21,7 @@ import sys
 from typing import Final, NamedTuple, cast
 
 from quorepo.storage.processes import heartbeat
-from quorepo.storage.processes.garbage import collect_seldom, freeze_imports, release_memory
+from quorepo.storage.processes.garbage import freeze_imports, reduce_gc_frequency, release_memory
 from quorepo.storage.processes.logs import LogLevel
 from quorepo.storage.processes.process import die_with_parent, report_listening
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
@@ -148,7 +148,7 @@ def main() -> int:
     listener = _listen()  # first, so that early clients wait for the imports
     report_listening()
 
-    collect_seldom()
+    reduce_gc_frequency()
     from quorepo.storage import worker
 
     for module in _PRELOADED:

@@ -38,7 +38,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.disk.ownership import owned_like
+from quorepo.storage.disk.ownership import chown_new_files
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.processes.logs import fields
@@ -276,7 +276,7 @@ def _signing(
             f"bring {result} here",
         )
     written = (files.lock, files.ca, files.certificate, files.key)
-    with owned_like(files.ca_key, written), files.locked():
+    with chown_new_files(files.ca_key, written), files.locked():
         authority = load_authority(files.ca, files.ca_key)
         try:
             yield authority, x509.load_pem_x509_certificate(authority.certificate_pem)

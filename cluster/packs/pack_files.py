@@ -24,7 +24,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new
-from quorepo.storage.disk.lfs_files import LfsWriter, described, is_lfs_file_there, lfs_oid
+from quorepo.storage.disk.lfs_files import LfsWriter, described, lfs_file_exists, lfs_oid
 from quorepo.storage.disk.syncing import fsync_paths, fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
@@ -285,7 +285,7 @@ def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
     """
     digest = header.digest
     if (oid := lfs_oid(digest)) is not None:
-        return is_lfs_file_there(layout, oid, header.pack_bytes)
+        return lfs_file_exists(layout, oid, header.pack_bytes)
     places = [layout.quarantine_paths(digest), layout.retired_pack_paths(digest)]
     if header.repository_id:
         places.append(layout.pack_paths(header.repository_id, digest))

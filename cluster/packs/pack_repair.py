@@ -42,7 +42,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
-from quorepo.storage.disk.lfs_files import is_lfs_file_there, lfs_oid
+from quorepo.storage.disk.lfs_files import lfs_file_exists, lfs_oid
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import NO_SPACE, QuorepoError, Unavailable
@@ -289,6 +289,6 @@ def _there(layout: GroupLayout, location: PackLocation, *, deleted: bool) -> boo
     """Whether the pack is in its repository's folder. A repository that is being deleted or
     undeleted may be in either place."""
     if oid := lfs_oid(location.digest):
-        return is_lfs_file_there(layout, oid, location.pack_bytes)
+        return lfs_file_exists(layout, oid, location.pack_bytes)
     key = location.repository_id, location.digest
     return is_stored(layout.repositories, *key) or (deleted and is_stored(layout.retired, *key))

@@ -35,7 +35,7 @@ from quorepo.cluster.state.sums.connection import (
     quotes_damage,
     report_suspect,
 )
-from quorepo.storage.disk.disk_space import hides_full_disk
+from quorepo.storage.disk.disk_space import is_caused_by_full_disk
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
@@ -82,7 +82,7 @@ def fatal_from_sqlite(error: sqlite3.Error, doing: str, folder: Path | None = No
     if code == sqlite3.SQLITE_CANTOPEN and _lacks_descriptors():
         exit_code = FatalError.EXIT_BUG  # the disk is fine, and a restart helps
         hint = "; too many open files"
-    if folder and hides_full_disk(error, folder):
+    if folder and is_caused_by_full_disk(error, folder):
         exit_code = FatalError.EXIT_NO_SPACE
         hint = "; the disk is full: free space or enlarge the disk"
     name = getattr(error, "sqlite_errorname", type(error).__name__)

@@ -32,7 +32,7 @@ from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import ensure_repository, promote_pack, retire_packs
-from quorepo.storage.disk.lfs_files import is_lfs_file_there, lfs_name, lfs_oid, put_in_place
+from quorepo.storage.disk.lfs_files import install_lfs_files, lfs_file_exists, lfs_name, lfs_oid
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.errors import QuorepoError, StorageFull, Unavailable
@@ -249,7 +249,7 @@ class Loader:
             return [
                 file
                 for file in stored_among(connection, map(lfs_name, set(load.lfs_oids)))
-                if not is_lfs_file_there(layout, file.digest[1:], file.pack_bytes)
+                if not lfs_file_exists(layout, file.digest[1:], file.pack_bytes)
             ]
         check_rows(connection, "packs", repository_id)
         query = "SELECT digest FROM packs WHERE repository_id = ?"
@@ -379,7 +379,7 @@ class Loader:
         try:
             if oid := lfs_oid(file.digest):
                 download(file, [folder / "lfs"])
-                put_in_place(layout, {oid: folder / "lfs"})
+                install_lfs_files(layout, {oid: folder / "lfs"})
             else:
                 targets = [folder / path.name for path in layout.quarantine_paths(file.digest)]
                 download(file, targets)
@@ -404,7 +404,7 @@ class Loader:
         """Gives the repository a file that is on this disk; False if it is not."""
         disk, layout, digest = self._disk, self._disk.layout, file.digest
         if oid := lfs_oid(digest):
-            is_here = is_lfs_file_there(layout, oid, file.pack_bytes)
+            is_here = lfs_file_exists(layout, oid, file.pack_bytes)
         else:
             holders = [] if downloaded else disk.reader.read(lambda c: self._holders(c, digest))
             is_here = bool(downloaded or holders) or any(

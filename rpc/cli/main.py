@@ -22,7 +22,7 @@ from quorepo.rpc.cli.common.platforms import (
     use_unix_streams,
 )
 from quorepo.storage.processes.core_dumps import forbid_core_dumps
-from quorepo.storage.processes.garbage import collect_seldom
+from quorepo.storage.processes.garbage import reduce_gc_frequency
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
 EPILOG = f"""\b
@@ -152,7 +152,7 @@ def root(context: click.Context, /, **options: object) -> None:
 def main() -> None:
     """Entry point of the console script and of `python -m quorepo`."""
     forbid_core_dumps()  # a node's processes inherit this
-    collect_seldom()
+    reduce_gc_frequency()
     use_unix_streams()
     buffer_output()
     escape_unencodable_output()

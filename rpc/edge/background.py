@@ -101,7 +101,7 @@ class BackgroundJob:
         self.hangs_at = time.monotonic() + self.hangs_after_s
 
     @contextlib.contextmanager
-    def tolerating_waits(self) -> Iterator[None]:
+    def suppress_cluster_faults(self) -> Iterator[None]:
         """Logs and suppresses a temporary cluster error inside the `with` block, as the runner
         would after a step.
 

@@ -14,7 +14,7 @@ _TIMEOUT_S = 5.0
 _RETRY_S = 0.1
 
 
-async def when_free[T](listen: Callable[[], Awaitable[T]]) -> T:
+async def listen_when_free[T](listen: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of `listen` once its address is free.
 
     Raises:

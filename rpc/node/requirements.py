@@ -18,7 +18,7 @@ from pathlib import Path
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.mounts import is_apart, stranded_folders
+from quorepo.storage.disk.mounts import folders_on_other_mounts, is_on_other_mount
 from quorepo.storage.disk.ownership import refuse_root
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.machine import THREADS_MIN, threads_max
@@ -111,7 +111,7 @@ def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
     """Yields a problem if folders that must be on one mount are on different ones."""
     layout = GroupLayout(data_dir, GROUP_STORAGE)
     try:
-        stranded = next(stranded_folders(layout, (point for point, _ in _mounts())), None)
+        stranded = next(folders_on_other_mounts(layout, (point for point, _ in _mounts())), None)
     except PermissionError:  # the node reports that itself, and the doctor names the right user
         return
 
@@ -132,7 +132,11 @@ def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
         data_dir / "tmp": "callbacks cannot read the previews of pushes",
         data_dir: "quorepo node clear-disk-error --accept-state fails",
     }
-    apart = {path: harm for path, harm in rarely_used.items() if is_apart(layout.quarantine, path)}
+    apart = {
+        path: harm
+        for path, harm in rarely_used.items()
+        if is_on_other_mount(layout.quarantine, path)
+    }
     if apart:
         what = f"{layout.repositories} is on another mount than {' and '.join(map(str, apart))}"
         yield MachineProblem(f"{what}: {'; '.join(apart.values())}", _TO_ONE_MOUNT, prevents=False)

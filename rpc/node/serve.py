@@ -40,7 +40,7 @@ from quorepo.storage.processes.process import (
     run_process,
     shared_file,
 )
-from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE, offer_samples
+from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE, start_profiler_thread
 
 if TYPE_CHECKING:
     from quorepo.cluster.peer.certificates import Credentials
@@ -164,7 +164,7 @@ def _run_children(config: NodeConfig, path: Path, watch: ErrorWatch, stops_on_ha
         fifo = runtime_dir / FIFO_NAME
         os.mkfifo(fifo, 0o600)
         os.environ[FOLDER_VARIABLE] = str(runtime_dir)  # for all processes of the node
-        offer_samples("supervisor")
+        start_profiler_thread("supervisor")
 
         finish_s = config.node.stop_delay_s + config.node.stop_timeout_s
         fronts = config.workers.front_count

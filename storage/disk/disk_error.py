@@ -73,7 +73,7 @@ def next_step(config: Path | str = "FILE") -> str:
     )
 
 
-def refuse_noted(data_dir: Path, config: Path | str = "FILE") -> None:
+def refuse_failed_disk(data_dir: Path, config: Path | str = "FILE") -> None:
     """Raises Rejected if a disk error is recorded, so that no cluster is built on that disk. Raises
     Rejected, OSError.
     """

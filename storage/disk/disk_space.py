@@ -120,7 +120,7 @@ def keep_spare(data_dir: Path) -> None:
     _spares.setdefault(data_dir, _Spare(data_dir))
 
 
-def hides_full_disk(error: sqlite3.Error, folder: Path) -> bool:
+def is_caused_by_full_disk(error: sqlite3.Error, folder: Path) -> bool:
     """Returns whether an unspecific SQLite error was caused by a full disk.
 
     A trial in `folder` decides, so quotas and inodes count too.

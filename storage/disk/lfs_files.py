@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
-from quorepo.storage.disk.syncing import fsync_paths, start_writing
+from quorepo.storage.disk.syncing import fsync_paths, start_writeback
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
@@ -92,7 +92,7 @@ class LfsWriter:
         with self._lock:
             self._write(chunks)
             check_content(self._oid, self._size, self._hash.digest(), self._written)
-            put_in_place(self._layout, {self._oid: self.temporary}, self._descriptor)
+            install_lfs_files(self._layout, {self._oid: self.temporary}, self._descriptor)
             self._close()
 
     def restart(self) -> None:
@@ -119,7 +119,7 @@ class LfsWriter:
             self._hash.update(chunk)
             _write_all(self._descriptor, chunk)
         if self._written - self._synced < _UNSYNCED_BYTES_MAX:
-            start_writing([self._descriptor])
+            start_writeback([self._descriptor])
         else:
             os.fsync(self._descriptor)
             self._synced = self._written
@@ -145,14 +145,14 @@ def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> Non
                 _write_all(descriptor, contents[oid])
             finally:
                 os.close(descriptor)
-        put_in_place(layout, temporaries)
+        install_lfs_files(layout, temporaries)
     except BaseException:
         for temporary in temporaries.values():
             temporary.unlink(missing_ok=True)
         raise
 
 
-def put_in_place(
+def install_lfs_files(
     layout: GroupLayout, temporaries: Mapping[bytes, Path], descriptor: int | None = None
 ) -> None:
     """Syncs temporary LFS files and renames them to their final paths, durably.
@@ -190,7 +190,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
-def is_lfs_file_there(layout: GroupLayout, oid: bytes, size: int) -> bool:
+def lfs_file_exists(layout: GroupLayout, oid: bytes, size: int) -> bool:
     """Returns whether the LFS file exists on disk and has the expected size."""
     try:
         return layout.lfs_path(oid).stat().st_size == size

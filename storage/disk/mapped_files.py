@@ -37,7 +37,7 @@ _SA_SIGINFO = 4
 _KNOWN_MACHINES = ("x86_64", "aarch64")  # glibc and musl have the structures below there
 
 
-def read_through(file: BinaryIO) -> None:
+def read_into_page_cache(file: BinaryIO) -> None:
     """Reads the rest of a file into the page cache. Raises OSError for an unreadable block."""
     while file.read(_READ_BYTES):
         pass
@@ -47,7 +47,7 @@ def map_derived(path: Path) -> mmap.mmap | None:
     """Reads and maps a derived file, or returns None. Deletes it if it has an unreadable block."""
     try:
         with path.open("rb") as file:
-            read_through(file)
+            read_into_page_cache(file)
             if file.tell():
                 return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
         path.unlink()  # a power cut often leaves an empty file, which mmap refuses

@@ -15,7 +15,7 @@ from pathlib import Path
 from quorepo.storage.disk.layout import GroupLayout
 
 
-def is_apart(one: Path, other: Path) -> bool:
+def is_on_other_mount(one: Path, other: Path) -> bool:
     """Returns whether two folders are on different mounts, so that a rename between them fails.
 
     A folder that does not exist yet counts as the one in which it would be created.
@@ -31,7 +31,7 @@ def is_apart(one: Path, other: Path) -> bool:
     return one.stat().st_dev != other.stat().st_dev  # subvolumes of Btrfs share a mount
 
 
-def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
+def folders_on_other_mounts(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
     """Yields the folders that are on another mount than the quarantine, although pushes, merges or
     deletions must rename files into them.
 
@@ -40,7 +40,7 @@ def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Itera
     needed = [layout.repositories, layout.retired, layout.retired_pack_folder]
     if os.path.isdir(layout.lfs):  # only the first LFS file creates it
         needed.append(layout.lfs)
-    yield from (folder for folder in needed if is_apart(layout.quarantine, folder))
+    yield from (folder for folder in needed if is_on_other_mount(layout.quarantine, folder))
 
     points = list(mount_points)
     for root in filter(os.path.isdir, needed):
@@ -50,7 +50,7 @@ def stranded_folders(layout: GroupLayout, mount_points: Iterable[Path]) -> Itera
         mounted = [point for point in points if point.is_relative_to(real)]
 
         for folder in (*links, *mounted):
-            if os.path.isdir(folder) and is_apart(layout.quarantine, folder):
+            if os.path.isdir(folder) and is_on_other_mount(layout.quarantine, folder):
                 yield folder
 
 

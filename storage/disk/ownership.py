@@ -76,7 +76,7 @@ def refuse_root(data_dir: Path) -> None:
 
 
 @contextlib.contextmanager
-def owned_like(model: Path, paths: Sequence[Path]) -> Iterator[None]:
+def chown_new_files(model: Path, paths: Sequence[Path]) -> Iterator[None]:
     """Changes the owner of each of `paths` that root creates or replaces inside the `with` block to
     the owner of `model`.
     """

@@ -98,7 +98,7 @@ def _fsync_each(descriptors: Sequence[int]) -> None:
         os.fsync(descriptor)
 
 
-def start_writing(descriptors: Sequence[int]) -> None:
+def start_writeback(descriptors: Sequence[int]) -> None:
     """Starts writeback of these files, so that a later fsync is faster. Not every kernel has such a
     call.
     """
@@ -114,7 +114,7 @@ def _fsync_many(descriptors: Sequence[int]) -> None:
     All are being written before the first is waited for, so the file system's journal is written
     once or twice and not for each.
     """
-    start_writing(descriptors)
+    start_writeback(descriptors)
     for done, descriptor in enumerate(descriptors):
         if _speed.is_slow():
             fsync_together(descriptors[done:])

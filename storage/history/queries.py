@@ -28,7 +28,7 @@ from quorepo.storage.history.log import log_walk, merge_base
 from quorepo.storage.history.log.diverging import count_diverging
 from quorepo.storage.history.search import Match, Position, search
 from quorepo.storage.history.text.letter_case import characters, find_in_any_case
-from quorepo.storage.history.text.patterns import compile_pattern, sees_line_ends
+from quorepo.storage.history.text.patterns import compile_pattern, depends_on_line_boundaries
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -459,7 +459,7 @@ class Search(Query[Page[Match]]):
                     self.matches_max,
                     self.search_bytes_max,
                     budget,
-                    each_line=self.regular_expression and sees_line_ends(self.pattern),
+                    each_line=self.regular_expression and depends_on_line_boundaries(self.pattern),
                     after=self.after,
                     with_context=self.with_context,
                 )

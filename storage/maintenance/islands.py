@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
-from quorepo.storage.git.objects.tree_entries import TreeEntries, sort_of
+from quorepo.storage.git.objects.tree_entries import TreeEntries, version_kind
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import commit_graph_of
 from quorepo.storage.git.tables.commit_reader import CommitReader
@@ -188,5 +188,7 @@ def _changed(reader: CommitReader, trees: TreeEntries, oid: bytes) -> Iterator[b
             changed, replaced = trees.compared(oid, earlier)
             for mode, name, entry in changed:
                 if KIND_OF[mode] in (TREE, BLOB):
-                    before = [one for was, one in replaced.get(name, ()) if was == sort_of(mode)]
+                    before = [
+                        one for was, one in replaced.get(name, ()) if was == version_kind(mode)
+                    ]
                     pending.append((KIND_OF[mode], entry, before))

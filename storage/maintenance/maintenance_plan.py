@@ -87,7 +87,7 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
     return ordered[:split]
 
 
-def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
+def geometric_minimal(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
     """Chooses like `geometric`, but merges fewer packs: only enough small ones to get down to a
     third of `packs_max`, plus the next ones of similar size.
 
@@ -103,7 +103,7 @@ def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
     return chosen
 
 
-def without_history(packs: Sequence[PackSize]) -> list[PackSize]:
+def without_dominant_packs(packs: Sequence[PackSize]) -> list[PackSize]:
     """Excludes from a merge the largest packs, as long as each has far more objects than all
     smaller ones together.
 
@@ -126,7 +126,7 @@ def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[Pack
 
     Otherwise `choose` sees only the packs of up to half the bound, and the run takes the smallest
     of its choice. A larger pack might never find a partner of its size, and every run would copy
-    it again with a few small packs. `keeping_shared` applies too.
+    it again with a few small packs. `without_large_shared_packs` applies too.
     """
     wanted = choose(packs)
     if not bound.holds(wanted):
@@ -139,7 +139,7 @@ def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[Pack
         if total_bytes > bound.pack_bytes or objects > bound.object_count:
             break
         chosen.append(pack)
-    chosen = keeping_shared(chosen)
+    chosen = without_large_shared_packs(chosen)
     return chosen if len(chosen) > 1 else []
 
 
@@ -153,7 +153,7 @@ def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
     return [pack for pack in packs if pack not in kept]
 
 
-def keeping_shared(packs: Sequence[PackSize]) -> list[PackSize]:
+def without_large_shared_packs(packs: Sequence[PackSize]) -> list[PackSize]:
     """Excludes from a merge each pack that is shared with forks and makes up over half of the
     merge's bytes or objects.
 

@@ -48,7 +48,7 @@ def dead_bytes(pack: PackFile, retained: Container[bytes]) -> int:
     return sum(end - offset for offset, end, oid in pack.iter_entries() if oid not in retained)
 
 
-def needed_again(
+def find_needed_pruned_object(
     packs: PackSet, gone: Container[bytes], roots: Iterable[bytes], new: Iterable[PackFile]
 ) -> bytes | None:
     """Returns a pruned object (`gone`) that is among `roots`, or that a pack of `new` holds or

@@ -23,7 +23,7 @@ _OTHER_REVISION = re.compile(r"\.\./(?:\.\./(?:blob|raw)/)?(?!\.\./)([^/]+/.+)")
 _PAGE = re.compile(r"archive|blame|blob|branches|commits?|compare|raw|releases|tags|tree")
 
 
-def is_foreign_picture(url: str) -> bool:
+def is_external_image(url: str) -> bool:
     """Returns whether an image URL is external: neither a file of the repository nor
     a `data:` URL."""
     return bool(_ELSEWHERE.match(url.strip())) and not _EMBEDDED.match(url.strip())
@@ -78,7 +78,7 @@ class Links(Struct, frozen=True):
         """Returns the resolved URL of an image, or None for an external one."""
         url = url.strip()
         if _ELSEWHERE.match(url):
-            return None if is_foreign_picture(url) else url
+            return None if is_external_image(url) else url
         return self._file(re.split("[?#]", url)[0], is_raw=True)
 
     def pictures(self, srcset: str) -> str | None:

@@ -11,7 +11,7 @@ import re
 import unicodedata
 from html.parser import HTMLParser
 
-from quorepo.storage.markup.links import anchor_name, is_foreign_picture
+from quorepo.storage.markup.links import anchor_name, is_external_image
 
 HEADINGS = ("h1", "h2", "h3", "h4", "h5", "h6")
 _OTHER_TAGS = (
@@ -108,7 +108,7 @@ class _Rewriter(HTMLParser):
         fragment = url.partition("#")[2]
         if fragment in THEMES:
             values["class"] = fragment
-        if tag == "img" and is_foreign_picture(url):
+        if tag == "img" and is_external_image(url):
             self._link_to_media(url, values)
             return
 

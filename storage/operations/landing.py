@@ -30,7 +30,7 @@ from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Conflict, first_warnings
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
-from quorepo.storage.operations.moves import revived_folder
+from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Growth, Replay
@@ -468,7 +468,7 @@ def _check_folders(
     """Raises Rejected if the tree `merged`, of `tip` and `oid`, has new files in a moved folder."""
     ours, theirs = objects.tree_of(tip), objects.tree_of(oid)
     for base in map(objects.tree_of, bases):
-        if folder := revived_folder(objects, base, ours, theirs, merged):
+        if folder := renamed_folder_conflict(objects, base, ours, theirs, merged):
             raise _Conflicted(
                 f"commit {_short(oid)} conflicts: one side moved the folder {shown(folder)}, and "
                 "the other side added files there",

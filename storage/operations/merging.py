@@ -27,7 +27,7 @@ from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import Contents
-from quorepo.storage.operations.moves import revived_folder
+from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Replay
@@ -193,7 +193,7 @@ class _Merger:
         unless a resolution is in that folder too."""
         if not self.checks_folders:
             return
-        folder = revived_folder(self.objects, ancestor, ours, theirs, merged)
+        folder = renamed_folder_conflict(self.objects, ancestor, ours, theirs, merged)
         resolutions = resolved.resolutions if resolved else ()
         if folder and not any(one.path.startswith(folder + b"/") for one in resolutions):
             raise Rejected(

@@ -101,7 +101,7 @@ def left_behind(
     return found
 
 
-def revived_folder(
+def renamed_folder_conflict(
     objects: NewObjects, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
 ) -> bytes | None:
     """Returns a folder that one side renamed, but that still exists in the tree `merged` because

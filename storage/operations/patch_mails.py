@@ -79,7 +79,7 @@ def is_mail(text: bytes) -> bool:
     return bool(_MAIL_START.match(next(split_mails(text)), 0, _HEADER_BYTES_MAX))
 
 
-def mailed_files(text: bytes) -> Iterator[FilePatch]:
+def file_patches_of_mail(text: bytes) -> Iterator[FilePatch]:
     """Returns the file patches of a mail, without parsing its author and message. Raises
     InvalidArgument.
     """

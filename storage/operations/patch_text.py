@@ -95,7 +95,7 @@ class FilePatch:
     may_be_new: bool = False
 
 
-def as_git_wrote(text: bytes) -> tuple[bytes, bool]:
+def undo_windows_encoding(text: bytes) -> tuple[bytes, bool]:
     """Converts a patch that was saved on Windows (UTF-16, byte order mark, CRLF) back to git's
     form. Also returns whether that may have lost bytes of the files.
     """

@@ -25,8 +25,18 @@ from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.files import check_path, message_warnings, submodule_commit
 from quorepo.storage.operations.merging import Answer
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.operations.patch_mails import is_mail, mailed_files, read_mail, split_mails
-from quorepo.storage.operations.patch_text import FilePatch, Hunk, as_git_wrote, file_patches
+from quorepo.storage.operations.patch_mails import (
+    file_patches_of_mail,
+    is_mail,
+    read_mail,
+    split_mails,
+)
+from quorepo.storage.operations.patch_text import (
+    FilePatch,
+    Hunk,
+    file_patches,
+    undo_windows_encoding,
+)
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.packs.pack_set import apply_delta_bytes, delta_sizes
@@ -61,11 +71,15 @@ class ApplyPatch(Struct, tag=True):
         """Commits the patch, and returns the new tip and the answer. Raises InvalidArgument (a
         corrupt patch), LimitExceeded, Rejected (it does not apply)."""
         content = self.content_file.read_bytes() if self.content_file else self.small_content
-        text, was_converted = as_git_wrote(content)
+        text, was_converted = undo_windows_encoding(content)
         patcher = _Patcher(objects, self, was_converted)
         old_tree = patcher.tree
         if self.author:
-            diffs = map(mailed_files, self._mails(text)) if is_mail(text) else [file_patches(text)]
+            diffs = (
+                map(file_patches_of_mail, self._mails(text))
+                if is_mail(text)
+                else [file_patches(text)]
+            )
             files = itertools.chain.from_iterable(diffs)
             # An empty commit has no diff. Other text without a diff is a mistake of the caller.
             patcher.commit(files, self.author, self.message, needs_diff=bool(text.strip()))

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from quorepo.storage.errors import Rejected
 from quorepo.storage.git.objects.tree_deltas import Entry
-from quorepo.storage.git.objects.tree_entries import TreeEntries, sort_of
+from quorepo.storage.git.objects.tree_entries import TreeEntries, version_kind
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.lfs.file_versions import Conflict, File, FileVersions, Version
@@ -159,7 +159,7 @@ class _Search:
     def _merge_files(self, base: File, ours: File, theirs: File) -> File | Conflict:
         """Merges by lines. It ignores `.gitattributes`, which the pusher may control."""
         files = base, ours, theirs
-        if any(sort_of(mode) != BLOB for mode, _ in files):
+        if any(version_kind(mode) != BLOB for mode, _ in files):
             return Conflict.CONFLICT
 
         mode = theirs[0] if ours[0] == base[0] else ours[0]
@@ -206,4 +206,4 @@ def _paired(
 
 
 def _kind(mode: bytes) -> Kind:
-    return _KINDS.get(sort_of(mode), "link")
+    return _KINDS.get(version_kind(mode), "link")

@@ -61,7 +61,7 @@ class MemoryLimit:
         self.bytes_max = bytes_max
         self._checked_at = _noted_bytes
 
-    def due_tally(self) -> Tally | None:
+    def new_tally_if_due(self) -> Tally | None:
         """Returns a new `Tally` if the memory of open packs has grown enough that the cache should
         be measured again; otherwise None.
 

@@ -17,7 +17,7 @@ _PAUSE_S_MIN = 30.0
 _CPU_SHARE_MAX = 0.001  # so a process with many objects stops for a collection less often
 
 
-def collect_seldom() -> None:
+def reduce_gc_frequency() -> None:
     """Raises the garbage collector's thresholds, and skips its collections at exit. Call it before
     the large imports.
     """

@@ -37,7 +37,7 @@ def connect_heartbeat() -> None:
     if pipe := os.environ.pop(HEARTBEAT_VARIABLE, ""):
         os.set_inheritable(int(pipe), False)
         _pipes.append(int(pipe))
-        offer_stacks(int(pipe))
+        register_stack_dump(int(pipe))
 
 
 def disconnect_heartbeat() -> None:
@@ -47,7 +47,7 @@ def disconnect_heartbeat() -> None:
         os.close(_pipes.pop())
 
 
-def offer_stacks(descriptor: int) -> None:
+def register_stack_dump(descriptor: int) -> None:
     """Installs a handler that dumps all threads' stacks to `descriptor` on STACKS_SIGNAL. It needs
     no GIL, and shows no values.
     """

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import IO
 
 from quorepo.storage.errors import NO_SPACE, ConfigError, FatalError, QuorepoError
-from quorepo.storage.processes.garbage import collect_regularly, collect_seldom
+from quorepo.storage.processes.garbage import collect_regularly, reduce_gc_frequency
 from quorepo.storage.processes.heartbeat import connect_heartbeat
 from quorepo.storage.processes.logs import print_error
-from quorepo.storage.processes.sampler import offer_samples
+from quorepo.storage.processes.sampler import start_profiler_thread
 
 EXIT_OK = 0
 EXIT_UNAVAILABLE = 69  # sysexits.h EX_UNAVAILABLE: the machine lacks an address, for now
@@ -128,12 +128,12 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
         os.set_inheritable(int(pipe), False)
         _reports.append((name.removeprefix("quorepo "), int(pipe)))
     connect_heartbeat()
-    collect_seldom()
+    reduce_gc_frequency()
     # The thread inherits the mask, so a signal never goes to it instead of the main thread.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     threading.Thread(target=collect_regularly, name="garbage", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    offer_samples(name.removeprefix("quorepo "))
+    start_profiler_thread(name.removeprefix("quorepo "))
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     return run_process(name, main)

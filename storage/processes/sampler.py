@@ -44,7 +44,7 @@ _INSTALLATION = re.compile(r".*/(?:(?:site|dist)-packages/|python3[\d.]*/|(?=quo
 _Stack = tuple[CodeType | str, ...]  # the outermost frame first; a text stands for unseen code
 
 
-def offer_samples(name: str) -> None:
+def start_profiler_thread(name: str) -> None:
     """Starts the thread that waits for profiling requests, if this process belongs to a node.
     `name` is shown in profiles.
     """

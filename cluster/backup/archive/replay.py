@@ -43,7 +43,7 @@ from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.head import read_head
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import DamagedState, FatalError, NotFound
-from quorepo.storage.moments import undated_period
+from quorepo.storage.moments import wrong_clock_message
 
 _NEVER = 1 << 62
 _SKEW_MS_MAX = 3_600_000  # between the cluster's clocks and this machine's
@@ -220,7 +220,7 @@ def _refuse_undated(log: ArchivedLog, moment: Moment) -> None:
             made = (one.made_ms for one in log.receipts() if one.time_ms <= trusted_ms)
             quiet_ms = max([trusted_ms, *(made_ms for made_ms in made if made_ms < to_ms)])
             if quiet_ms < moment.time_ms:
-                cause, advice = undated_period(quiet_ms, to_ms)
+                cause, advice = wrong_clock_message(quiet_ms, to_ms)
                 raise NotFound(cause, next_step=advice)
 
 

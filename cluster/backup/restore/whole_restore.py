@@ -33,7 +33,7 @@ from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
 from quorepo.internal.v1.archive_pb2 import Safeguards
-from quorepo.storage.disk.disk_error import refuse_noted
+from quorepo.storage.disk.disk_error import refuse_failed_disk
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint
@@ -99,7 +99,7 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
     """
     disk = order.disk
     with disk.locked(create=True), contextlib.ExitStack() as stack:
-        refuse_noted(disk.data_dir)
+        refuse_failed_disk(disk.data_dir)
         run = _Run(order, may_write=True)
         stack.callback(disk.drop_unused_scratch)
         if run.attempt.report is None:

@@ -49,7 +49,7 @@ def stopped_node(
     from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
     from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.disk.disk_error import finding, read_note, refuse_noted
+    from quorepo.storage.disk.disk_error import finding, read_note, refuse_failed_disk
     from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
 
     try:
@@ -64,7 +64,7 @@ def stopped_node(
                 _lock(other, stack, writes=False)
 
             # A recorded disk error is only a warning for `others`: no cluster is built on them.
-            refuse_noted(node.node.data_dir, config)
+            refuse_failed_disk(node.node.data_dir, config)
             for other in others:
                 if (noted := read_note(other)) is not None:
                     note(f"warning: {finding(other, noted)}")

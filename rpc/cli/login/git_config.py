@@ -16,7 +16,7 @@ from pathlib import Path
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.login import git_helper
-from quorepo.storage.common_bytes import common_start
+from quorepo.storage.common_bytes import common_prefix_length
 
 _NO_SUCH_KEY = 1  # an exit code of git config --get
 _HEADER = b"[include]\n"
@@ -110,7 +110,7 @@ def _remove_empty_header(file: Path, before: bytes) -> None:
     from dulwich.file import FileLocked, GitFile
 
     after = file.read_bytes()
-    start = after[: common_start(before, after)]
+    start = after[: common_prefix_length(before, after)]
     rest = after[len(start) :]
     if start.endswith(b"\n" + _HEADER) and re.match(rb"(\s|[#;].*\n)*(\[|\Z)", rest):
         # If another program is writing the file, the harmless header stays.

@@ -115,7 +115,11 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     """Asks the cluster about the node. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
     from quorepo.rpc.edge.health.group_problems import awaited_voters
-    from quorepo.rpc.edge.health.member_problems import held_level, stopped_by_hold, too_old_members
+    from quorepo.rpc.edge.health.member_problems import (
+        blocked_by_old_level,
+        held_level,
+        too_old_members,
+    )
 
     try:
         status = ask_status(settings)
@@ -126,7 +130,7 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return _NodeState("the cluster does not know it yet")
-    if found in stopped_by_hold(status) and (held := held_level(status)):
+    if found in blocked_by_old_level(status) and (held := held_level(status)):
         return _NodeState(held.what, is_member=True, next_step=held.next_step)
     if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
         text = f"ready, but no node may stop while a voter is behind ({', '.join(awaited)})"

@@ -20,7 +20,7 @@ _Answer = asyncio.Future[core_pb2.ProposeResponse]
 _Waiting = tuple[core_pb2.ProposeRequest, float, _Answer]
 
 
-def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAddition]:
+def non_inline_packs(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAddition]:
     """Returns the packs that are too large to be inline in the log entry, and are replicated
     separately. A majority needs them before the proposal.
     """
@@ -36,21 +36,21 @@ class ProposalBatches:
         self._waiting: list[_Waiting] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def may_share(self, command: log_pb2.Command, size_bytes: int) -> bool:
+    def can_batch(self, command: log_pb2.Command, size_bytes: int) -> bool:
         """Returns whether a command may be batched with others: it is a small transaction that
         waits for nothing but the log. A command with separate packs may wait for them, and would
         delay the other answers.
         """
         return (
             command.WhichOneof("kind") == "transaction"
-            and not beside_the_log(command.transaction.packs_added)
+            and not non_inline_packs(command.transaction.packs_added)
             and size_bytes <= self._limits.shared_command_bytes_max
         )
 
     async def propose(
         self, request: core_pb2.ProposeRequest, timeout_s: float
     ) -> core_pb2.ProposeResponse:
-        """Proposes a command as part of a batch, and returns its response. `may_share` must have
+        """Proposes a command as part of a batch, and returns its response. `can_batch` must have
         accepted the command.
 
         Raises:

@@ -219,7 +219,7 @@ class CoreClient:
 
         deadline = _Deadline(timeout_s)
         payload = command.SerializeToString(deterministic=True)
-        may_batch = self._batches.may_share(command, len(payload))
+        may_batch = self._batches.can_batch(command, len(payload))
         send = self._batches.propose if may_batch else self._calls.call
 
         # Once an attempt may have been applied, the refusal of a later one proves nothing, and is

@@ -59,7 +59,9 @@ def creates(row: TransactionRow, storage: Connection) -> bool:
     return storage.execute(query, (row.repository_id,)).fetchone() is None
 
 
-def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[bytes, bytes]], bytes]:
+def imported_refs(
+    rename: PathChange, storage: Connection
+) -> tuple[list[tuple[bytes, bytes]], bytes]:
     """Returns the refs that an import or a restore had written when it got its final path.
 
     The result also has the id of the last request that wrote at the temporary path.

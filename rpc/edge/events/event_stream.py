@@ -32,7 +32,7 @@ from quorepo.rpc.edge.events.event_cursors import (
     positions_of,
     start_of,
 )
-from quorepo.rpc.edge.events.event_history import PAGE, creates, filled_with, in_order
+from quorepo.rpc.edge.events.event_history import PAGE, creates, imported_refs, in_order
 from quorepo.rpc.edge.events.event_paths import EventPaths, Paths, current_location, topics_of
 from quorepo.rpc.edge.events.shared_reads import SharedReads
 from quorepo.rpc.edge.reads.reads import Reads
@@ -74,7 +74,7 @@ class Position(NamedTuple):
         return self.cursor.transactions.done + self.directory_index
 
 
-class Crowd(NamedTuple):
+class SharedWatchResources(NamedTuple):
     """The shared cache, concurrency limit and pacing that let thousands of watchers run at once."""
 
     reads: SharedReads
@@ -103,7 +103,7 @@ class EventStream:
         request: event_pb2.WatchRequest,
         only: str,
         who: Callable[[], Identity],
-        crowd: Crowd | None = None,
+        crowd: SharedWatchResources | None = None,
     ) -> None:
         """`only` is the id of the watched repository; empty for all."""
         self._shared_reads = crowd.reads if crowd else None
@@ -309,7 +309,7 @@ class EventStream:
         self, change: PathChange, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Yields a finished import's or restore's events, as if a push had made the repository."""
-        read = partial(self.read, lambda storage, _: filled_with(change, storage))
+        read = partial(self.read, lambda storage, _: imported_refs(change, storage))
         refs, request_id = await self._shared(("filling", change), read, lambda got: len(got[0]))
 
         async def page(start: int) -> list[_RefChange]:

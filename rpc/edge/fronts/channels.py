@@ -15,7 +15,7 @@ _WINDOW_BYTES = 256 * 1024
 _PIECE_BYTES_MIN = 4096  # what a piece counts for, so that tiny ones are bounded too
 
 
-class Outflow:
+class ChannelSender:
     """Sends one direction of a relayed SSH channel. It waits for an acknowledgment once per
     flow-control window, so a small push never waits.
     """
@@ -33,7 +33,7 @@ class Outflow:
             self._unconfirmed = 0
 
 
-class RelayedStreams(Outflow):
+class RelayedStreams(ChannelSender):
     """The edge's input and output streams for an SSH session whose connection is in a front
     process.
     """

@@ -13,7 +13,7 @@ from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.health.activity import ProcessActivity
-from quorepo.rpc.edge.maintenance.derivation import underived
+from quorepo.rpc.edge.maintenance.derivation import packs_without_tables
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.reads.pack_readers import Readers
 from quorepo.rpc.edge.reads.reads import Reads
@@ -74,7 +74,7 @@ class FrontCalls:
         }
 
     def _note_view(self, view: RepositoryView) -> None:
-        if underived(view.describe(), view.pack_rows):
+        if packs_without_tables(view.describe(), view.pack_rows):
             self._viewed.add(view.path)
 
     async def _report(self, asked: messages.Report, _call: Call) -> None:

@@ -25,7 +25,7 @@ from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.handover import FRONTS_SOCKET, SSH, Endpoint, Handover, greet_front
 from quorepo.rpc.edge.fronts.link import Handlers, Link, LinkClosed, Message
 from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, RelayedConnection
-from quorepo.rpc.edge.listening import BACKLOG, when_free
+from quorepo.rpc.edge.listening import BACKLOG, listen_when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
 from quorepo.rpc.edge.reads.history import remove_streams_of
 from quorepo.rpc.edge.reads.loads import Loads
@@ -172,7 +172,7 @@ class Fronts:
             self._spawn(own.adopt(connection))
 
         bind = functools.partial(asyncio.to_thread, listening_sockets, *split_address(address))
-        for listener in await when_free(bind):
+        for listener in await listen_when_free(bind):
             _accept(self._ports, listener, pass_on)
 
     def least_busy(self) -> JoinedFront | None:

@@ -23,7 +23,7 @@ from quorepo.rpc.common.option_levels import paths_up_to
 from quorepo.rpc.edge.access.cookies import Cookies
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.fronts import messages
-from quorepo.rpc.edge.fronts.channels import Outflow
+from quorepo.rpc.edge.fronts.channels import ChannelSender
 from quorepo.rpc.edge.fronts.handover import Handover
 from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
@@ -180,7 +180,7 @@ class SshRouting:
         await streams.send(asked.data)
 
     async def _pass_input(self, streams: Streams, number: int, command: asyncio.Task[Any]) -> None:
-        outflow = Outflow(self.link, number)
+        outflow = ChannelSender(self.link, number)
         try:
             async for piece in pieces(streams):
                 await outflow.send(piece)

@@ -24,11 +24,11 @@ from quorepo.rpc.edge.health.clock_problems import (
 from quorepo.rpc.edge.health.group_problems import group_problems, next_failure_text
 from quorepo.rpc.edge.health.link_problems import broken_links, is_cut_off
 from quorepo.rpc.edge.health.member_problems import (
+    blocked_by_old_level,
     fence_problems,
     membership_problems,
     node_problems,
     own_removal,
-    stopped_by_hold,
 )
 from quorepo.rpc.edge.health.problem import SEVERITIES, Problem, is_member
 from quorepo.rpc.edge.health.procedures import leave_old_cluster
@@ -166,7 +166,7 @@ def _services(
     url_down = nodes_with_url_down(members)
     is_log_time_ahead = is_refused(-log_time_ahead_s(status))
     over_backlog_limit = refusing_pushes(status.tier)
-    below_base = {node.name for node in stopped_by_hold(status)}
+    below_base = {node.name for node in blocked_by_old_level(status)}
 
     services = []
     for node in members:

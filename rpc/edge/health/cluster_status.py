@@ -30,7 +30,7 @@ from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.health.tier_status import add_reports, stored_figures
+from quorepo.rpc.edge.health.tier_status import add_reports, status_from_state
 from quorepo.rpc.edge.members.member_views import (
     add_level_waits,
     fill_in,
@@ -184,7 +184,7 @@ class ClusterStatus:
         return await self._peers.health(row.grpc_address, timeout_s)
 
     async def _tier(self, status: core_pb2.CoreStatus) -> tier_pb2.TierStatus:
-        figures = functools.partial(stored_figures, time.time_ns() // 1_000_000)
+        figures = functools.partial(status_from_state, time.time_ns() // 1_000_000)
         try:
             tier = await self._states.in_group(GROUP_STORAGE, figures)
         except Unavailable:  # no state yet

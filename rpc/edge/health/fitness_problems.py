@@ -12,7 +12,7 @@ from quorepo.cluster.members.fitness import Sign
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.rpc.edge.health.group_problems import has_working_majority
 from quorepo.rpc.edge.health.problem import Problem
-from quorepo.rpc.edge.health.shared_causes import slowly_applying
+from quorepo.rpc.edge.health.shared_causes import nodes_stalled_in_apply
 from quorepo.v1 import cluster_pb2
 
 _CHECK_DISK = "on {name}: dmesg, iostat -x 1"
@@ -57,7 +57,7 @@ def fitness_problems(
     problem explains it.
     """
     explained = set(_OF_DISK if node.condition.write_stalled_ms else ())
-    if node.name in slowly_applying(status):
+    if node.name in nodes_stalled_in_apply(status):
         explained.add(Sign.APPLY_STALLED)
     values = {"name": node.name, "sync_ms": node.condition.sync_ms}
 

@@ -16,8 +16,8 @@ from quorepo.rpc.edge.health.problem import Problem, is_member
 from quorepo.rpc.edge.health.procedures import (
     FULL_DISKS_GUIDE,
     add_new_node,
-    continue_alone,
     free_space,
+    take_over_steps,
 )
 from quorepo.rpc.edge.health.services import service_of
 from quorepo.rpc.edge.health.slowness import copy_text, misplaced_leader
@@ -326,7 +326,7 @@ def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
         return f"{step}. See {FULL_DISKS_GUIDE}"
     if len(votes.voters) - len(votes.silent) - len(empty) - len(hung) >= votes.majority:
         return step
-    return f"{step}. Only if their disks are permanently lost: {continue_alone(status)}"
+    return f"{step}. Only if their disks are permanently lost: {take_over_steps(status)}"
 
 
 def _of_replica(

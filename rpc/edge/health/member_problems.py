@@ -26,7 +26,7 @@ from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_pro
 from quorepo.rpc.edge.health.group_problems import EMPTY_DISK_PHASES, has_working_majority, is_heard
 from quorepo.rpc.edge.health.link_problems import is_cut_off
 from quorepo.rpc.edge.health.problem import Problem, Severity, is_member
-from quorepo.rpc.edge.health.procedures import come_back, leave_old_cluster
+from quorepo.rpc.edge.health.procedures import leave_old_cluster, rejoin_steps
 from quorepo.rpc.edge.health.services import service_of, why_not_ready
 from quorepo.storage.disk.disk_space import RECOVERY_PERCENT
 from quorepo.storage.empty_disk_advice import advice_to_empty
@@ -70,7 +70,7 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
         )
 
 
-def stopped_by_hold(status: cluster_pb2.GetStatusResponse) -> list[cluster_pb2.NodeStatus]:
+def blocked_by_old_level(status: cluster_pb2.GetStatusResponse) -> list[cluster_pb2.NodeStatus]:
     """Returns the upgraded members that refuse writes because older members keep the cluster's
     feature level below the minimum that this release supports.
     """
@@ -89,7 +89,7 @@ def held_level(status: cluster_pb2.GetStatusResponse) -> Problem | None:
     """Returns a health problem if nodes were upgraded again before the previous upgrade was
     finished.
     """
-    if not (stopped := stopped_by_hold(status)):
+    if not (stopped := blocked_by_old_level(status)):
         return None
     # Through such a node, because the base release does not finish while a member is stopped.
     through = max(stopped, key=lambda node: node.ready)
@@ -332,9 +332,9 @@ def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetSta
     if not has_working_majority(status):
         return _KEEP_THE_DISK
     if node.phase == NodePhase.WAITS_FOR_ADD:
-        return come_back(node, status)
+        return rejoin_steps(node, status)
     return (
-        f"to add it again: {come_back(node, status)}. To retire it, leave it stopped and run: "
+        f"to add it again: {rejoin_steps(node, status)}. To retire it, leave it stopped and run: "
         f"quorepo node remove {node.name}"
     )
 
@@ -395,7 +395,7 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
             f"{node.name} was removed from this cluster, and serves another one ({other}): pushes "
             "to it never arrive here"
         )
-        step = come_back(node, status) if has_working_majority(status) else f"stop {node.name}"
+        step = rejoin_steps(node, status) if has_working_majority(status) else f"stop {node.name}"
     else:
         what = f"{node.name} belongs to another cluster ({other}): pushes to it never arrive here"
         step = f"stop {node.name} or {asked}, whichever your users should not push to"

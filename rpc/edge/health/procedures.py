@@ -21,7 +21,7 @@ def free_space(nodes: Sequence[str]) -> str:
     return f"enlarge the data disk of {', '.join(nodes)}, or free up space on it"
 
 
-def continue_alone(status: GetStatusResponse) -> str:
+def take_over_steps(status: GetStatusResponse) -> str:
     """Returns the commands with which an operator starts a new cluster from the surviving node with
     the longest log.
 
@@ -64,7 +64,7 @@ def leave_old_cluster(status: GetStatusResponse) -> str:
     return f"send clients to {new.name}; {steps}"
 
 
-def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
+def rejoin_steps(node: NodeStatus, status: GetStatusResponse) -> str:
     """Returns the commands with which an operator adds a node again, after a take-over or a
     recovery removed it.
 

@@ -97,7 +97,7 @@ class Readiness:
     @property
     def caught_up(self) -> bool:
         """Whether this node has applied what was committed while it was away."""
-        return self._caught_up and not self.was_away()
+        return self._caught_up and not self.is_check_stale()
 
     def job(self) -> BackgroundJob:
         """Returns the job that retries a read while the node is behind or reads are failing, so
@@ -150,13 +150,13 @@ class Readiness:
         self.is_leaving = True
         await self._shed(wanted=True)
 
-    def was_away(self) -> bool:
+    def is_check_stale(self) -> bool:
         """Returns whether the last check was so long ago that its result is stale."""
         return self._monotonic() > self._checked_at + _AWAY_S
 
     async def check(self) -> bool:
         """Checks and returns whether this node is ready, for gRPC's health check."""
-        if self.was_away():
+        if self.is_check_stale():
             self._caught_up = False
         ready = False
         status = core_pb2.CoreStatus()
@@ -192,7 +192,7 @@ class Readiness:
         self._status = status
         self._is_slow = status.ready and not is_quick
         if is_quick:
-            self._slow_service.note_quick()
+            self._slow_service.note_no_longer_slow()
         elif not status.ready:
             self._slow_service.reads_in_time = False
 
@@ -256,7 +256,7 @@ class Readiness:
         return None if is_ready else service.why
 
     def _stays_although_slow(self) -> bool:
-        if self.is_leaving or self._stopping.is_set() or self.was_away():
+        if self.is_leaving or self._stopping.is_set() or self.is_check_stale():
             return False
         return self._slow_service.stays(self._status, has_caught_up=self._node_reports.has_served)
 

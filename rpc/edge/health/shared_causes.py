@@ -37,7 +37,7 @@ _SYMPTOMS = frozenset({
 })  # fmt: skip
 
 
-def slowly_applying(status: GetStatusResponse) -> list[str]:
+def nodes_stalled_in_apply(status: GetStatusResponse) -> list[str]:
     """Returns the nodes that are stalled in applying the log, if so many are that a slow log entry
     must be the cause.
     """
@@ -55,7 +55,7 @@ def slow_entry(status: GetStatusResponse, services: Sequence[Service]) -> Iterat
     """Yields a problem if the nodes are busy applying one slow log entry, which a restart would
     only begin again.
     """
-    if nodes := slowly_applying(status):
+    if nodes := nodes_stalled_in_apply(status):
         yield Problem(
             Kind.SLOW_ENTRY,
             "warning" if any(service.pushes for service in services) else "critical",

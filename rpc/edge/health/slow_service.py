@@ -26,7 +26,7 @@ class SlowService:
     reads_in_time: bool = False  # the last read with a client's timeout has succeeded
     is_outdone: bool = False  # at the last health check, only other members took pushes
 
-    def note_quick(self) -> None:
+    def note_no_longer_slow(self) -> None:
         """Records that this node is no longer slow, so other members may now rely on it."""
         self.reads_in_time = False
         self.is_outdone = False

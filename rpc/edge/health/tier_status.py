@@ -35,7 +35,7 @@ _STANDSTILL_MS = 900_000
 _Views = Sequence[core_pb2.CoreNodeView]
 
 
-def stored_figures(now_ms: int, state: Connection) -> pb.TierStatus:
+def status_from_state(now_ms: int, state: Connection) -> pb.TierStatus:
     """Returns the part of the cold storage status that comes from the replicated state: stored and
     pending files and bytes. Reads two rows.
     """

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.ready_route import ready_routes
 from quorepo.rpc.edge.http.smart_http import error_response
-from quorepo.rpc.edge.listening import BACKLOG, when_free
+from quorepo.rpc.edge.listening import BACKLOG, listen_when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
@@ -325,7 +325,7 @@ async def start_server(
             raise
 
     try:
-        await when_free(bind)
+        await listen_when_free(bind)
     except BaseException:
         await runner.cleanup()
         raise

@@ -154,7 +154,7 @@ class LfsTransfers:
         """
         header = request.headers.get("Authorization", "")
         if header.startswith(SCHEME):
-            return self.tokens.rest_of(header)
+            return self.tokens.ticket_with_remaining_life(header)
         if len(header) > SHORT_HEADER_CHARACTERS:  # each of thousands of links would repeat it
             return None
         try:

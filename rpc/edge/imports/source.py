@@ -43,7 +43,7 @@ from quorepo.rpc.edge.imports.source_push import list_for_push, send_push
 from quorepo.storage.errors import NotFound
 from quorepo.storage.processes.logs import LogLevel, configure_logging, fields
 from quorepo.storage.processes.process import die_with_parent
-from quorepo.storage.processes.sampler import offer_samples
+from quorepo.storage.processes.sampler import start_profiler_thread
 from quorepo.storage.workers.job_frames import (
     decode,
     encode_in_child,
@@ -81,7 +81,7 @@ class _PackFile:
 def main() -> int:
     """Serves requests; returns the exit code. Standard output carries frames only."""
     die_with_parent(int(sys.argv[1]))
-    offer_samples("import")
+    start_profiler_thread("import")
     configure_logging("import", level=cast(LogLevel, sys.argv[2]))
     requests, answers = take_over_pipes()
     lock = threading.Lock()  # the threads of a failed LFS batch may still report progress

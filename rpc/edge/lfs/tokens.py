@@ -158,7 +158,7 @@ class TransferTokens:
         assert presented is not None
         return await self._logins.by_sealed(presented, path)
 
-    def rest_of(self, header: str) -> Ticket:
+    def ticket_with_remaining_life(self, header: str) -> Ticket:
         """Returns the caller's own token with its remaining lifetime, so that a token cannot be
         used to renew itself.
         """

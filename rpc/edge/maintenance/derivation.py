@@ -70,7 +70,7 @@ class _Pause:
     put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest look
 
 
-def underived(
+def packs_without_tables(
     repository: PackSetDescription,
     rows: Sequence[PackRow],
     is_queued: Callable[[bytes], bool] = lambda digest: False,
@@ -134,7 +134,7 @@ class Derivation:
 
     def _check(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
         key = repository.key
-        wanted = underived(repository, rows, lambda digest: (key, digest) in self._seen)
+        wanted = packs_without_tables(repository, rows, lambda digest: (key, digest) in self._seen)
         if wanted:
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)

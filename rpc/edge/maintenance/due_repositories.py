@@ -56,7 +56,7 @@ class DueRepositories:
         settings = self._storage_config
         return 2 * repositories * settings.consolidation_interval_s / settings.prune_interval_s
 
-    def is_crowded(self, use: PackUse) -> bool:
+    def has_too_many_packs(self, use: PackUse) -> bool:
         """Returns whether a repository has more packs than it should."""
         return self._surplus(use) > 0
 
@@ -83,11 +83,11 @@ class DueRepositories:
             ids, index, has_more = await asyncio.to_thread(read, index, _PAGE)
             changed |= ids
 
-        await self.count_again(changed)
+        await self.recount_packs(changed)
         self._followed_index = index
         return changed
 
-    async def count_again(self, repository_ids: Collection[str]) -> None:
+    async def recount_packs(self, repository_ids: Collection[str]) -> None:
         """Counts the packs of these repositories again, and updates the maintenance queues."""
         ids = list(repository_ids)
         for start in range(0, len(ids), _PAGE):
@@ -199,5 +199,5 @@ class DueRepositories:
         settings = self._storage_config
         repeated = use.repeated_bytes / max(1, use.pack_bytes)
         repeats = use.pack_count >= PACKS_MIN and repeated > settings.repeated_fraction_max
-        if settings.consolidate and (repeats or self.is_crowded(use)):
+        if settings.consolidate and (repeats or self.has_too_many_packs(use)):
             self.to_merge[use.repository_id] = use

@@ -16,7 +16,7 @@ from cachetools import LRUCache
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.rpc.config.sections import StorageSection
-from quorepo.rpc.edge.maintenance.derivation import Derivation, underived
+from quorepo.rpc.edge.maintenance.derivation import Derivation, packs_without_tables
 from quorepo.rpc.edge.maintenance.pack_switch import PackSwitch
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
@@ -27,11 +27,11 @@ from quorepo.storage.maintenance.maintenance_plan import (
     Bound,
     PackSize,
     grouped_by_age,
-    keeping_shared,
     own_packs,
     smallest,
     within,
-    without_history,
+    without_dominant_packs,
+    without_large_shared_packs,
 )
 from quorepo.storage.maintenance.search_marks import searched_bytes
 
@@ -71,7 +71,7 @@ class Repacks:
             for age in grouped_by_age(
                 packs, reader.log_time_ms(), int(settings.prune_grace_s * 1000)
             ):
-                chosen = within(age, bound, list) or keeping_shared(smallest(age))
+                chosen = within(age, bound, list) or without_large_shared_packs(smallest(age))
                 if bound.holds(chosen) and (
                     due := self._worth_repacking(repository_id, chosen, has_turn)
                 ):
@@ -81,7 +81,9 @@ class Repacks:
         chosen = await asyncio.to_thread(choose)
         return chosen if chosen and await self._pack_switch.is_here(repository_id) else []
 
-    async def maybe_tangled(self, repository_id: str, *, has_turn: bool) -> list[bytes]:
+    async def packs_to_check_for_tangles(
+        self, repository_id: str, *, has_turn: bool
+    ) -> list[bytes]:
         """Returns the digests of the packs to check for being *tangled*: having many deltas whose
         bases a clone would not include. Such packs are rewritten.
 
@@ -111,7 +113,7 @@ class Repacks:
         """Returns whether the pack's table of changes, which makes checking the pack cheap, is
         still waiting to be built.
         """
-        lacking = await asyncio.to_thread(underived, view.describe(), view.pack_rows)
+        lacking = await asyncio.to_thread(packs_without_tables, view.describe(), view.pack_rows)
         return digest in lacking and self._derivation.waiting > 0
 
     def note_checked(self, view: RepositoryView, digest: bytes) -> None:
@@ -139,8 +141,10 @@ class Repacks:
                 before = 0 if has_turn else pack.pack_bytes
             searched[pack] = before
         if not has_turn and _has_grown(packs, searched):
-            recent = set(without_history(packs))
-            packs = keeping_shared([one for one in packs if one in recent or not searched[one]])
+            recent = set(without_dominant_packs(packs))
+            packs = without_large_shared_packs(
+                [one for one in packs if one in recent or not searched[one]]
+            )
         return packs if _has_grown(packs, searched) else []
 
 

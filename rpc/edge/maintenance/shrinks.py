@@ -81,7 +81,7 @@ class Shrinks:
                 shrinks.append(Shrink(view.repository_id, digests, GAIN_MIN))
         return self._promising(shrinks)
 
-    async def last_resorts(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
+    async def costly_merges(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
         """Returns costlier merges that could make room for a write that a limit refused; they are
         alternatives, the least harmful first.
 

@@ -159,7 +159,7 @@ def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.Membershi
     return plan
 
 
-def removal_way_out(status: core_pb2.CoreStatus) -> str:
+def removal_advice(status: core_pb2.CoreStatus) -> str:
     """Returns advice for a node removal that is in progress, including what the leaders report that
     it waits for. It cannot be cancelled, because groups may have removed the replica already.
     """

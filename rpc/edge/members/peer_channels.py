@@ -228,6 +228,6 @@ def authorization_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
     return value if isinstance(value, str) else ""
 
 
-def was_passed_on(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
+def was_forwarded(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
     """Returns whether another node has forwarded this call."""
     return any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())

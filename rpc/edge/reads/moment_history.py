@@ -16,7 +16,7 @@ from quorepo.cluster.state.lookups.timelines import last_counters
 from quorepo.cluster.state.machine.schema.recovery import group_cut, repository_cut
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
 from quorepo.storage.errors import Rejected
-from quorepo.storage.moments import Moment, undated_period
+from quorepo.storage.moments import Moment, wrong_clock_message
 
 
 class MomentNotKept(Rejected):
@@ -87,7 +87,7 @@ class MomentHistory:
         if time_ms >= undo.log_time_ms(state):
             raise NotYet  # a later entry of the log may still get this time
         if rewind := rewind_over(state, self._id, time_ms):
-            raise self._error(*undated_period(rewind.trusted_ms, rewind.to_ms))
+            raise self._error(*wrong_clock_message(rewind.trusted_ms, rewind.to_ms))
 
         incarnation, following = moments.timeline_at(state, time_ms)
         counter = undo.counter_at(state, self._id, time_ms)

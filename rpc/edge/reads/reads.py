@@ -108,7 +108,7 @@ class Reads:
 
     def close_removed_packs(self) -> None:
         """Closes the packs whose files were deleted or evicted. Blocks."""
-        if removed := self._pack_cache.let_removed_go():
+        if removed := self._pack_cache.drop_deleted_packs():
             self._views.let_go(removed)
 
     async def evict(

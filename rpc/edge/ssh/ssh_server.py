@@ -22,7 +22,7 @@ from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import ExpiredCredential, RefusedLogins, network_of
-from quorepo.rpc.edge.listening import BACKLOG, when_free
+from quorepo.rpc.edge.listening import BACKLOG, listen_when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.request_context import RequestContext, count_received, count_sent
@@ -122,7 +122,7 @@ class SshServer:
     async def listen(self) -> None:
         """Begins to accept connections. Raises OSError."""
         host, port = split_address(self._address)
-        self._acceptor = await when_free(
+        self._acceptor = await listen_when_free(
             lambda: asyncio.get_running_loop().create_server(
                 self.protocol, host_to_bind(host), port, reuse_address=True, backlog=BACKLOG
             )

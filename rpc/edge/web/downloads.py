@@ -97,7 +97,7 @@ class Downloads:
 
     async def raw(self, page: RepositoryPage) -> web.StreamResponse:
         """Serves a file's content, or redirects from a picture's symbolic link to the picture."""
-        spot = await self.spots.or_detour(page)
+        spot = await self.spots.entry_or_redirect(page)
         if isinstance(spot, str):
             return page.redirect(spot)
 

@@ -56,7 +56,7 @@ class FilePages:
 
     async def blob(self, page: RepositoryPage) -> web.StreamResponse:
         """Serves the page of a file, a symbolic link or a submodule."""
-        spot = await self.spots.or_detour(page)
+        spot = await self.spots.entry_or_redirect(page)
         if isinstance(spot, str):
             return page.redirect(spot)
         if spot.entry.type == TREE:  # a document's link does not tell a folder from a file
@@ -110,7 +110,7 @@ class FilePages:
 
         `?before=N` redirects to the blame before the change that wrote line N.
         """
-        spot = await self.spots.or_detour(page)
+        spot = await self.spots.entry_or_redirect(page)
         if isinstance(spot, str):
             return page.redirect(spot)
         is_file = spot.entry.type == BLOB and spot.entry.mode != LINK_MODE and not spot.pointer

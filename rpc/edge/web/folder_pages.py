@@ -66,7 +66,7 @@ class FolderPages:
         if not page.rest and head_of(page.view) is None:
             return await page.render("no_files.html", choices=choices)
 
-        spot = await self.spots.or_detour(page)
+        spot = await self.spots.entry_or_redirect(page)
         if isinstance(spot, str):
             return page.redirect(spot)
         if spot.entry.type != TREE:

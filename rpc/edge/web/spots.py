@@ -156,7 +156,7 @@ class Spots:
             page.view, lambda it: _root(it, page, found).at(it, found.path), small=True
         )
 
-    async def or_detour(self, page: RepositoryPage) -> Spot | str:
+    async def entry_or_redirect(self, page: RepositoryPage) -> Spot | str:
         """Resolves a page's `REV/PATH` to a tree entry, or to a redirect's URL if it is missing."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
 

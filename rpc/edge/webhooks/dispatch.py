@@ -180,14 +180,14 @@ class Dispatch:
     async def _keep_renewing(self, job: BackgroundJob, lease: Lease, term: int) -> None:
         """Renews the lease whenever it can, until the term is over or no webhook is left."""
         while True:
-            with job.tolerating_waits():
+            with job.suppress_cluster_faults():
                 if not await self._confirm(term):
                     return
                 if reason := await self._outbound_policy.reason():
                     raise Unavailable(f"no webhook is sent, because {reason}")
                 lease.renew()
 
-            with job.tolerating_waits():
+            with job.suppress_cluster_faults():
                 if not await self._has_webhooks():
                     return
                 await self._check_health()
@@ -201,7 +201,7 @@ class Dispatch:
         while True:
             await asyncio.sleep(_SAVE_S)
             await lease.wait()
-            with job.tolerating_waits():
+            with job.suppress_cluster_faults():
                 purges = await self._states.in_group(
                     GROUP_STORAGE, partial(purged_after, log_index=purge_index)
                 )
@@ -307,7 +307,7 @@ async def _keep_routing(job: BackgroundJob, lease: Lease, routing: Routing) -> N
     while True:
         await lease.wait()
         try:
-            with job.tolerating_waits():
+            with job.suppress_cluster_faults():
                 await routing.run()
         except CursorOutOfRange as error:  # the next start reports the loss
             raise Unavailable(error.message) from error

@@ -22,7 +22,7 @@ from quorepo.rpc.config.sections import ApiSection, NodeSection, WorkersSection
 from quorepo.rpc.edge.access.commit_keys import CommitKeys
 from quorepo.rpc.edge.access.ref_rules import caller_name, file_rules
 from quorepo.rpc.edge.config_watch import FsckRules
-from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.batches import non_inline_packs
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
@@ -344,7 +344,7 @@ class Operations:
         view = view.in_format(built.object_format or view.object_format)
         reservation = Reservation(view.path, view.repository_id, view.group)
         with Phase("replicate", self._metrics.operation_phase("replicate")):
-            for pack in beside_the_log(built.packs):
+            for pack in non_inline_packs(built.packs):
                 await self._transactions.replicate(reservation, pack, left_s(math.inf))
 
         async def verify(_target: Target) -> Verified:

@@ -83,7 +83,7 @@ class SplitHistory:
         part.count = part.marks.count(1)
         return part
 
-    def nearly_all(self, tips: Sequence[bytes]) -> PackPart | None:
+    def whole_pack_if_mostly_wanted(self, tips: Sequence[bytes]) -> PackPart | None:
         """Returns the whole pack if the client wants most of its commits and the visible `tips`
         reach all of it; otherwise None.
         """

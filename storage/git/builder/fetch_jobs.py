@@ -186,7 +186,7 @@ class Derive(Job[None]):
             write_pack_changes(objects, pack, context.progress)
 
 
-def forget_visible() -> None:
+def clear_reachability_cache() -> None:
     """Clears this worker's cached reachability walk, which keeps its repository's packs open."""
     _visible.clear()
 

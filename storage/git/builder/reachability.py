@@ -199,14 +199,14 @@ class VisibleObjects:
             return True
         if not isinstance(oid, bytes) or oid not in objects:
             return False
-        if self.finds_by_packs(oid):
+        if self.is_reachable_by_tables(oid):
             return True
         if objects.object_type(oid) in (COMMIT, TAG):
             return False
         self._has_all_trees = not self._is_found_by(self._full_walk, oid)
         return not self._has_all_trees
 
-    def finds_by_packs(self, oid: bytes) -> bool:
+    def is_reachable_by_tables(self, oid: bytes) -> bool:
         """Tries to prove that a stored object is reachable from the packs' tables, without reading
         all trees. For a commit or a tag, False is final.
         """
@@ -253,7 +253,7 @@ class VisibleObjects:
 def _brought_by(objects: PackSet, pack: PackFile, offset: int) -> Iterator[bytes]:
     """Yields the commits that introduced an entry, as far as its pack's table knows."""
     if changes := pack_changes(objects, pack):
-        for rank in changes.brought_by(changes.number_at(offset), changes.commit_count - 1):
+        for rank in changes.introduced_by(changes.number_at(offset), changes.commit_count - 1):
             yield pack.oid_numbered(changes.number(rank))
 
 

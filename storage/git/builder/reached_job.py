@@ -11,7 +11,7 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.builder.reachability import VisibleObjects
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
-from quorepo.storage.git.tables.fork_reach import RefValues, walk_of_worker
+from quorepo.storage.git.tables.fork_reach import RefValues, cached_walk
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -37,7 +37,7 @@ class Reached:
         self, context: JobContext, objects: PackSet, values: RefValues, near: Sequence[bytes] = ()
     ) -> None:
         self.reader = CommitReader(objects)
-        self.walk = walk_of_worker(context, values)
+        self.walk = cached_walk(context, values)
         self._objects = objects
         self._values = values
         self._commits = near
@@ -79,7 +79,7 @@ class Reached:
             pass
         if oid in self._near:
             return self.is_confirmed(oid)
-        if self._visible.finds_by_packs(oid):
+        if self._visible.is_reachable_by_tables(oid):
             self.walk.add([oid])
         return oid in self.walk.found
 

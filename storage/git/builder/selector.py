@@ -172,7 +172,7 @@ class _Selector:
         history = SplitHistory(reader, pack, self._wants)
         if not (part := history.part()):
             # Until the table is built, a few commits too many cost less than reading all trees.
-            if not (part := history.nearly_all(tips)):
+            if not (part := history.whole_pack_if_mostly_wanted(tips)):
                 return None
             self._exceeds_wants = True
         newest_first = sorted(history.outside, key=lambda oid: (-reader.get(oid).generation, oid))
@@ -201,21 +201,21 @@ class _Selector:
         trees.known.update(self._haves.blobs)
         if depth_max := self._filter.tree_depth:
             # The entries of a named tree count from 0.
-            trees.take_to_depth(((tree, -1) for tree in self._wants.trees), depth_max)
-            trees.know_all(boundary + self._haves.trees + ends)
-            trees.take_to_depth(((tree, 0) for tree in roots), depth_max)
+            trees.select_to_depth(((tree, -1) for tree in self._wants.trees), depth_max)
+            trees.mark_client_has(boundary + self._haves.trees + ends)
+            trees.select_to_depth(((tree, 0) for tree in roots), depth_max)
             return trees
         # The client may lack what it names, although it has a commit with it.
-        trees.know_all(set(self._haves.trees).difference(self._wants.trees))
-        trees.take_all(self._wants.trees)
+        trees.mark_client_has(set(self._haves.trees).difference(self._wants.trees))
+        trees.select_all(self._wants.trees)
         named = set(trees.chosen)
-        trees.know_all(ends)
+        trees.mark_client_has(ends)
         trees.known.update(boundary)
         # Each pack has a whole copy of the files that it changes, and a comparison finds its base.
         if compares or boundary or ends or len(reader.objects.packs) > 1:
-            trees.take_changes(new, grafts, ends[:1])
+            trees.select_changes(new, grafts, ends[:1])
         else:
-            trees.take_all(roots)
+            trees.select_all(roots)
         if boundary:
             trees.drop_moved(boundary, named)
         return trees

@@ -18,9 +18,9 @@ from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_graph import (
     Commit,
+    are_graphs_nearly_cached,
     commit_graphs,
     has_commit_graphs,
-    is_nearly_read,
 )
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
@@ -44,7 +44,7 @@ def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
         if not (may_open(objects) and has_commit_graphs(objects)):
             return False
         open_packs(objects)
-    elif not open_newest(objects, sizes) or not is_nearly_read(objects):
+    elif not open_newest(objects, sizes) or not are_graphs_nearly_cached(objects):
         return False
     commit_graphs(objects)
     _commits[objects] = CommitCache()

@@ -62,7 +62,7 @@ def _common_marks(changes: PackChanges, commits: Set[bytes], *, is_shallow: bool
 
 def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Collection[int]:
     """Returns what the commits `ranks` changed, without what the client got with other commits."""
-    numbers = changes.not_brought_by(part.before, part.common)
+    numbers = changes.not_introduced_by(part.before, part.common)
     # After a squash, the first commit to bring a file is that of its pull request.
     if not 0 < part.common.count(1, min(ranks)) <= _COMMON_PER_NEW_MAX * len(ranks):
         return numbers

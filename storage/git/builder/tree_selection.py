@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from itertools import accumulate
 
 from quorepo.storage.git.objects.tree_deltas import Entry
-from quorepo.storage.git.objects.tree_entries import Replaced, TreeEntries, sort_of
+from quorepo.storage.git.objects.tree_entries import Replaced, TreeEntries, version_kind
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
@@ -48,15 +48,15 @@ class TreeSelection:
         self._trees = TreeEntries(reader.objects, reader.trees)
         self._entries = tree_entry_pattern(reader.objects.object_format.hash_bytes).findall
 
-    def know_all(self, trees: Iterable[bytes]) -> None:
+    def mark_client_has(self, trees: Iterable[bytes]) -> None:
         """Records that the client has these trees and all below them."""
         self._descend(trees, self.known, self.chosen)
 
-    def take_all(self, trees: Iterable[bytes]) -> None:
+    def select_all(self, trees: Iterable[bytes]) -> None:
         """Selects these trees and everything below them."""
         self._descend(trees, self.chosen, self.known)
 
-    def take_to_depth(self, roots: Iterable[tuple[bytes, int]], depth_max: int) -> None:
+    def select_to_depth(self, roots: Iterable[tuple[bytes, int]], depth_max: int) -> None:
         """Selects the objects below `roots`, given as (tree, its depth), whose depth is less than
         `depth_max`. It reads a tree again if it finds it nearer to a root.
         """
@@ -78,7 +78,7 @@ class TreeSelection:
                         self.chosen.add(oid)
             self._count(len(self.chosen))
 
-    def take_changes(
+    def select_changes(
         self, commits: Sequence[bytes], grafts: Container[bytes], client_trees: Sequence[bytes]
     ) -> None:
         """Selects the trees and blobs that these commits changed; the commits are given newest
@@ -138,7 +138,7 @@ class TreeSelection:
             if tree in chosen or tree in known or tree in bases:
                 continue
             if not bases:  # a new folder
-                self.take_all([tree])
+                self.select_all([tree])
                 continue
 
             chosen.add(tree)
@@ -151,7 +151,7 @@ class TreeSelection:
                 if kind == COMMIT:
                     continue  # a submodule
 
-                sort = sort_of(mode)
+                sort = version_kind(mode)
                 same_path = [base for was, base in replaced.get(name, ()) if was == sort]
                 if kind == TREE:
                     pending.append((oid, same_path))

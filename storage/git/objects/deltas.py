@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterator
 from itertools import accumulate
 
-from quorepo.storage.common_bytes import common_end, common_start
+from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length
 
 # Larger objects get no new deltas. A merge stores a file's newest version whole, so a fetch must be
 # able to make every delta that a merge has reversed.
@@ -57,8 +57,8 @@ def make_delta(base: bytes, target: bytes, probes_max: int | None = None) -> byt
     """Returns a delta that turns `base` into `target`. With `probes_max` it looks up no more places
     than that, and inserts what it had to skip.
     """
-    head = common_start(base, target)
-    tail = common_end(base, target, min(len(base), len(target)) - head)
+    head = common_prefix_length(base, target)
+    tail = common_suffix_length(base, target, min(len(base), len(target)) - head)
     writer = _DeltaWriter(len(base), len(target))
     writer.copy(0, head)
     _write_matches(writer, base, target[head : len(target) - tail], head, probes_max)
@@ -165,7 +165,9 @@ def _write_matches(
         if size:
             # The match may begin before the probe.
             back = min(position - written, offset)
-            back = common_end(base[offset - back : offset], target[written:position], back)
+            back = common_suffix_length(
+                base[offset - back : offset], target[written:position], back
+            )
             writer.insert(target[written : position - back])
             writer.copy(offset - back, back + size)
             position += size
@@ -200,7 +202,7 @@ def _match_bytes(base: bytes, offset: int, target: bytes, position: int) -> int:
         one = base[offset + size : offset + size + step]
         other = target[position + size : position + size + step]
         if one != other or len(one) < step:
-            return size + common_start(one, other)
+            return size + common_prefix_length(one, other)
         size += step
         step *= 4
 

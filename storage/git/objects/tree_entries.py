@@ -27,7 +27,7 @@ def named_entry_pattern(hash_bytes: int) -> re.Pattern[bytes]:
     return re.compile(rb"([0-7]+) ([^\0]+)\0(.{%d})" % hash_bytes, re.DOTALL)
 
 
-def sort_of(mode: bytes) -> int:
+def version_kind(mode: bytes) -> int:
     """Returns the object type for a mode, but 0 for a symbolic link.
 
     So a file that replaces a link does not count as a new version of it.
@@ -171,7 +171,7 @@ class TreeEntries:
 
 
 def _replace(replaced: Replaced, mode: bytes, name: bytes, oid: bytes) -> None:
-    sort = sort_of(mode)
+    sort = version_kind(mode)
     if sort != COMMIT:
         replaced.setdefault(name, []).append((sort, oid))
 

@@ -224,7 +224,7 @@ def validity_of(certificate: bytes) -> tuple[float, str]:
     return end, f"its signing subkey is {'revoked' if ends else 'missing'}; {_NEW_SUBKEY}"
 
 
-def why_ended(key_id: str, certificates: Sequence[bytes]) -> str:
+def why_key_is_invalid(key_id: str, certificates: Sequence[bytes]) -> str:
     """Returns why an OpenPGP key or subkey is not accepted (revoked, expired, or not for signing),
     or "" if it is accepted.
     """
@@ -354,7 +354,7 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
     if parsed.signature_type != pgp.packet.SignatureType.Binary:
         return False
     # Sequoia checks a key at the time in the signature, which the signer can choose.
-    if why_ended(key_id, [certificate]) or not may_sign_now(
+    if why_key_is_invalid(key_id, [certificate]) or not may_sign_now(
         pgp, certificate, key_id, int(time.time())
     ):
         return False

@@ -230,7 +230,7 @@ def has_commit_graphs(objects: PackSet) -> bool:
     )
 
 
-def is_nearly_read(objects: PackSet) -> bool:
+def are_graphs_nearly_cached(objects: PackSet) -> bool:
     """Returns whether `commit_graphs` takes about a millisecond, because nearly all is cached."""
     missing = [pack for pack in objects.packs if pack not in _graphs]
     return sum(pack.object_count for pack in missing) <= _SCANNED_AT_ONCE_MAX
@@ -315,7 +315,7 @@ def _finish(objects: PackSet, found: Mapping[PackFile, CommitGraph]) -> None:
         if pack.object_count >= GRAPH_OBJECTS_MIN or _is_heavy(pack, graph)
     ]
     stored = {}
-    if large and are_sources_sound(objects, large):
+    if large and verify_source_packs(objects, large):
         for pack in large:
             write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack].parsed))
             stored[pack] = _read(pack)
@@ -335,7 +335,7 @@ def _keep(pack: PackFile, graph: CommitGraph) -> None:
     _graphs[pack] = graph
 
 
-def are_sources_sound(objects: PackSet, packs: Sequence[PackFile]) -> bool:
+def verify_source_packs(objects: PackSet, packs: Sequence[PackFile]) -> bool:
     """Verifies the checksums of `packs`, and of all packs without a stored commit graph.
 
     The latter may hold the parents of the commits in `packs`.

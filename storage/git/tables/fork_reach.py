@@ -197,7 +197,7 @@ class Without(PackSet):
 _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_MAX)
 
 
-def walk_of_worker(context: JobContext, values: RefValues) -> ReachabilityWalk:
+def cached_walk(context: JobContext, values: RefValues) -> ReachabilityWalk:
     """Returns this worker's cached reachability walk for the repository, with the ref targets in
     `values` added.
     """

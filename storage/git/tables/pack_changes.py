@@ -199,7 +199,7 @@ class PackChanges:
                 marks[child] = any(map(marks.__getitem__, merges[child]))
         return marks
 
-    def not_brought_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
+    def not_introduced_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
         """Returns those of the entries `numbers` whose introducing commit (`first`) is not flagged
         in `marks`. The entries must come from `changed`.
         """
@@ -268,7 +268,7 @@ class PackChanges:
         """
         return self._first[number]
 
-    def brought_by(self, number: int, rank: int) -> Iterator[int]:
+    def introduced_by(self, number: int, rank: int) -> Iterator[int]:
         """Yields the ranks, up to `rank`, of the commits that introduced an entry."""
         first, starts = self._first[number], self._starts
         if first <= rank:
@@ -277,16 +277,16 @@ class PackChanges:
             for item in self._places(number, self._items, starts[first + 1], starts[rank + 1]):
                 yield bisect_right(starts, item) - 1
 
-    def is_brought_once(self, number: int, rank: int) -> bool:
+    def is_introduced_once(self, number: int, rank: int) -> bool:
         """Returns whether exactly one commit up to `rank` introduced this entry. The pack must be
         closed.
         """
         start = self._completeness + self._first[number] + 1
         if self._contents.find(bytes([COMPLETE]), start, self._completeness + rank + 1) >= 0:
             return False  # that commit may have introduced it in a tree that was not compared
-        return len(list(islice(self.brought_by(number, rank), 2))) == 1
+        return len(list(islice(self.introduced_by(number, rank), 2))) == 1
 
-    def line_above(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
+    def follow_linear_run(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
         """Follows a linear run of commits back from `rank`, while their ranks are above `floor`,
         and stops at a merge. Returns the last rank, and the number of commits from `rank` to there.
         """

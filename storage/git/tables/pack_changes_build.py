@@ -13,9 +13,9 @@ from itertools import chain
 
 from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.objects.tree_deltas import Entry
-from quorepo.storage.git.objects.tree_entries import TreeEntries, sort_of
+from quorepo.storage.git.objects.tree_entries import TreeEntries, version_kind
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import Commit, are_sources_sound, commit_graph_of
+from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of, verify_source_packs
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.derived import write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
@@ -42,7 +42,7 @@ def write_pack_changes(
 ) -> None:
     """Builds a pack's tables of changes, and stores them if the packs that it read are sound."""
     tables = _Builder(objects, pack).build(progress)
-    if are_sources_sound(objects, [pack]):
+    if verify_source_packs(objects, [pack]):
         write_derived(pack, CHANGES_KIND, encode_changes(pack, tables))
 
 
@@ -181,7 +181,7 @@ class _Builder:
                 kind = KIND_OF[mode]
                 if kind == COMMIT:
                     continue
-                sort = sort_of(mode)
+                sort = version_kind(mode)
                 same_path = [base for was, base in replaced.get(name, ()) if was == sort]
                 if kind == TREE:
                     pending.append((oid, same_path))

@@ -49,7 +49,7 @@ class Versions:
         number = line.number(blob)
         assert number is not None  # the pack is closed
         lowest = line.table.first(number)
-        if line.table.is_brought_once(number, rank):
+        if line.table.is_introduced_once(number, rank):
             return line.oid(lowest)  # every way leads to it
 
         hashes = frozenset([path_hash(path)])

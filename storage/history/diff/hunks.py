@@ -13,7 +13,7 @@ from typing import Any
 import pygit2
 from pygit2.enums import DiffOption, Option
 
-from quorepo.storage.common_bytes import common_end, common_start
+from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length
 from quorepo.storage.history.history_source import Hunk
 
 _TRIMMED_BLOCK = 1024
@@ -31,7 +31,7 @@ _HUNK_HEADER = re.compile(rb"\n@@ -(\d+)(\S*) \+(\d+)")
 def hunks(old: bytes, new: bytes) -> list[Hunk]:
     """Returns the hunks between two texts in order, without context lines."""
     old, new = _trimmed(old, new)
-    start = needless_head(old, new)
+    start = skippable_prefix_bytes(old, new)
     lines = 0
     if start:
         lines = old.count(b"\n", 0, start)
@@ -48,7 +48,11 @@ def patch(
     """Returns the hunks of a patch as text, and the numbers of added and deleted lines."""
     lines = 0
     # The trimming compares lines byte by byte.
-    if len(old) >= _TRIMMED_BYTES_MIN and not ignores_space and (start := needless_head(old, new)):
+    if (
+        len(old) >= _TRIMMED_BYTES_MIN
+        and not ignores_space
+        and (start := skippable_prefix_bytes(old, new))
+    ):
         for _ in range(context_lines):
             start = old.rfind(b"\n", 0, max(0, start - 1)) + 1
         heading = _LAST_HEADING.match(old, 0, start)
@@ -69,8 +73,8 @@ def patch(
 
 
 def _needless_tail(old: bytes, new: bytes, lines_kept: int) -> int:
-    """Returns how many trailing bytes a diff can skip, for texts that have a `needless_head`."""
-    start = old.rfind(b"\n", 0, common_start(old, new)) + 1
+    """Returns how many trailing bytes a diff can skip, for texts with a skippable prefix."""
+    start = old.rfind(b"\n", 0, common_prefix_length(old, new)) + 1
     old_end, new_end = _ends(old, new, start)
     following = old[old_end : old.find(b"\n", old_end) + 1]
     for text, end in ((old, old_end), (new, new_end)):
@@ -124,7 +128,7 @@ _of_thread = threading.local()
 
 def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
     """Cuts off the common suffix, in whole blocks and at a line's end: git's trim_common_tail()."""
-    blocks = common_end(old, new, min(len(old), len(new))) // _TRIMMED_BLOCK
+    blocks = common_suffix_length(old, new, min(len(old), len(new))) // _TRIMMED_BLOCK
     if not blocks:
         return old, new
     line_end = old.find(b"\n", len(old) - blocks * _TRIMMED_BLOCK)
@@ -132,7 +136,7 @@ def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
     return old[: len(old) - cut], new[: len(new) - cut]
 
 
-def needless_head(old: bytes, new: bytes) -> int:
+def skippable_prefix_bytes(old: bytes, new: bytes) -> int:
     """Returns how many leading bytes a diff can skip without changing its result; 0 if that is not
     known.
 
@@ -141,7 +145,7 @@ def needless_head(old: bytes, new: bytes) -> int:
     also its last one. It never passes a line that does not occur again up to the change's end, and
     if that one is not blank, it looks at none before it (xdiffi.c: xdl_change_compact()).
     """
-    start = old.rfind(b"\n", 0, common_start(old, new)) + 1
+    start = old.rfind(b"\n", 0, common_prefix_length(old, new)) + 1
     if not start:
         return 0
     old_end, new_end = _ends(old, new, start)
@@ -166,7 +170,7 @@ def needless_head(old: bytes, new: bytes) -> int:
 
 def _ends(old: bytes, new: bytes, start: int) -> tuple[int, int]:
     """Returns where the common trailing lines begin in `old` and in `new`, not before `start`."""
-    common = common_end(old, new, min(len(old), len(new)) - start)
+    common = common_suffix_length(old, new, min(len(old), len(new)) - start)
     old_end, new_end = len(old) - common, len(new) - common
     if old[old_end - 1 : old_end] == new[new_end - 1 : new_end] == b"\n":
         return old_end, new_end

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 
-from quorepo.storage.common_bytes import common_end, common_start
+from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length
 
 _GAP = "…".encode()
 _CONTEXT_BYTES = 100  # before and after a change
@@ -23,7 +23,9 @@ def counterparts(lines: list[bytes], others: list[bytes]) -> dict[bytes, bytes]:
     others = sorted(others)
     for line in lines:
         at = bisect.bisect(others, line)
-        near = {common_start(line, other): other for other in others[max(0, at - 1) : at + 1]}
+        near = {
+            common_prefix_length(line, other): other for other in others[max(0, at - 1) : at + 1]
+        }
         if max(near, default=0) >= _PREFIX_BYTES_MIN:
             found[line] = near[max(near)]
     return found
@@ -40,8 +42,8 @@ def shortened(line: bytes, other: bytes, bytes_max: int) -> bytes:
     if not other or line == other:
         return _excerpt(line, [(0, bytes_max)])
 
-    prefix = common_start(line, other)
-    suffix = common_end(line, other, min(len(line), len(other)) - prefix)
+    prefix = common_prefix_length(line, other)
+    suffix = common_suffix_length(line, other, min(len(line), len(other)) - prefix)
     start, end = max(0, prefix - _CONTEXT_BYTES), len(line) - max(0, suffix - _CONTEXT_BYTES)
     own, others = line[prefix : len(line) - suffix], other[prefix : len(other) - suffix]
     if end - start + max(0, len(others) - len(own)) <= bytes_max:
@@ -77,7 +79,7 @@ def _change_length(own: bytes, other: bytes, size: int) -> int:
     """Returns where `own` continues with text that `other` has too; at most `size`."""
     for start in range(0, min(size, len(own) - _ANCHOR_BYTES), _step(size)):
         if (at := other.find(own[start : start + _ANCHOR_BYTES])) >= 0:
-            return start - common_end(own[:start], other[:at], min(start, at))
+            return start - common_suffix_length(own[:start], other[:at], min(start, at))
     return min(size, len(own))
 
 

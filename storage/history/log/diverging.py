@@ -132,7 +132,7 @@ class _Walk:
                 side = _STALE
 
             # No commit of the frontier reaches one above them all, so a line there needs no queue.
-            rank, length = table.line_above(rank, frontier.top_height(), _RANKS_PER_STEP)
+            rank, length = table.follow_linear_run(rank, frontier.top_height(), _RANKS_PER_STEP)
             self._history.spend(_STEPS_PER_LINE + length / _RANKS_PER_STEP)
             self.counts[side] += length
             frontier.add(table.parents(rank), side)

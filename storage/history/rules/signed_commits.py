@@ -24,7 +24,7 @@ from quorepo.storage.git.signatures.signature_formats import (
     signer_of,
     unsupported_form,
     verifies,
-    why_ended,
+    why_key_is_invalid,
 )
 from quorepo.storage.history.rules.rule_jobs import NewPack, new_commits, open_with_new
 from quorepo.storage.packs.pack_set import PackSet
@@ -161,7 +161,7 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
         if not is_openpgp(signature):  # as `ssh-keygen -l` shows it
             key = "SHA256:" + base64.b64encode(bytes.fromhex(key)).decode().rstrip("=")
         return f"its key {key} is unknown or expired, or its user is disabled"
-    if is_openpgp(signature) and (problem := why_ended(key, keyring[key])):
+    if is_openpgp(signature) and (problem := why_key_is_invalid(key, keyring[key])):
         return problem
     return "its signature is bad, or its key is too weak or was not valid at the signature's date"
 

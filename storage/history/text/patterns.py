@@ -118,7 +118,7 @@ def _expand_posix_classes(pattern: bytes) -> bytes:
     )
 
 
-def sees_line_ends(source: bytes) -> bool:
+def depends_on_line_boundaries(source: bytes) -> bool:
     """Returns whether a regular expression depends on line boundaries, so that it may match a line
     alone but not the same line within its file.
     """

@@ -134,7 +134,7 @@ def test_the_small_packs_of_a_large_repository_get_tables_in_batches(tmp_path):
         pack, _ = repository.layout.pack_paths(repository.repository_id, digest)
         pack.parent.mkdir(parents=True, exist_ok=True)
         pack.touch()
-        return [digest[0] for digest in derivation.underived(repository, rows)]
+        return [digest[0] for digest in derivation.packs_without_tables(repository, rows)]
 
     def derive(*numbers):
         for digest in (rows[number].digest for number in numbers):

@@ -343,7 +343,7 @@ def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, pa
 
     def tangled_after_a_step():
         ids = [repos.view(one).repository_id for one in paths]
-        repos.server.do(maintenance._due.count_again(ids))
+        repos.server.do(maintenance._due.recount_packs(ids))
         repos.server.do(maintenance._repack_next())
         return sum(missing() > 0 for missing in counts)
 

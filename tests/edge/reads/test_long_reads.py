@@ -10,7 +10,13 @@ from quorepo.rpc.edge.reads.states import ReadTooLarge
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.packs import read_budget
-from quorepo.storage.packs.read_budget import LONG_READ, SHORT_READ, TooMuchWork, spend, take_long
+from quorepo.storage.packs.read_budget import (
+    LONG_READ,
+    SHORT_READ,
+    TooMuchWork,
+    spend,
+    take_long,
+)
 
 
 @pytest.fixture

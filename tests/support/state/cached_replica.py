@@ -23,7 +23,7 @@ from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.stores import TierAndArchive
 from quorepo.cluster.tier.storing import Storer
 from quorepo.internal.v1 import archive_pb2, core_pb2, log_pb2
-from quorepo.storage.disk.lfs_files import put_in_place
+from quorepo.storage.disk.lfs_files import install_lfs_files
 from support.state.state_log import transaction, update
 from support.state.swept_replica import GROUP, SweptReplica, stage_pack
 from support.waiting import PATIENCE_S
@@ -141,7 +141,7 @@ class CachedReplica(SweptReplica):
         data = text.encode().ljust(FILE_BYTES)
         oid, upload = hashlib.sha256(data).digest(), self.layout.new_upload()
         upload.write_bytes(data)
-        put_in_place(self.layout, {oid: upload})
+        install_lfs_files(self.layout, {oid: upload})
         self.apply(log_pb2.AddLfsFiles(repository_id=key, files=[{"oid": oid, "size": len(data)}]))
         return oid
 

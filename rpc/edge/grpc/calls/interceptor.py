@@ -301,7 +301,7 @@ class Methods(grpc.GenericRpcHandler):
                 await self._fail(context, error, facts, change)
             finally:
                 _release_frames(sys.exception())
-                end_after_answer(change)
+                finish_record_later(change)
 
         return call
 
@@ -354,7 +354,7 @@ class Methods(grpc.GenericRpcHandler):
                 await self._fail(context, error, facts, change)
             finally:
                 _release_frames(sys.exception())
-                end_after_answer(change)
+                finish_record_later(change)
 
         return call
 
@@ -541,7 +541,7 @@ def _release_frames(error: BaseException | None) -> None:
         error.__traceback__ = error.__context__ = None
 
 
-def end_after_answer(change: Change | None) -> None:
+def finish_record_later(change: Change | None) -> None:
     """Schedules the call's audit record, if it has one, to be finished and logged after the
     response is sent.
     """

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.background import BackgroundJob, JobRunner
 from quorepo.rpc.edge.grpc.calls.interceptor import Methods
 from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferService
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.listening import listen_when_free
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.logs import fields
 
@@ -163,7 +163,7 @@ class GrpcServer:
             self._add_port(self._server)
 
         try:
-            await when_free(bind)
+            await listen_when_free(bind)
         except (OSError, RuntimeError) as error:
             raise ConfigError(
                 f"listen.grpc {self._address!r} cannot be bound: {error}",
@@ -184,7 +184,7 @@ class GrpcServer:
 
         async def step() -> None:
             nonlocal known
-            if known and self._readiness.was_away():
+            if known and self._readiness.is_check_stale():
                 await self._set_readiness(ready=False)  # until it is known what happened meanwhile
                 known = False
             ready = await self._readiness.check()

@@ -18,7 +18,7 @@ from support.state.state_log import (
 from quorepo.cluster.state.machine import tombstones
 from quorepo.cluster.state.machine.schema.recovery import retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.events.event_history import filled_with
+from quorepo.rpc.edge.events.event_history import imported_refs
 
 DAY_MS = 86_400_000
 FORK = "f" * 32
@@ -86,9 +86,9 @@ def test_a_half_emptied_repository_stays_deleted_if_log_time_moves_back(machine,
 
 def test_the_event_of_an_import_keeps_its_refs(machine):
     rename = SimpleNamespace(repository_id=REPOSITORY, tombstone=2)
-    refs, _ = filled_with(rename, machine.connection)
+    refs, _ = imported_refs(rename, machine.connection)
     assert empty(machine, 4).rows > len(refs) == 4
-    assert filled_with(rename, machine.connection)[0] == refs
+    assert imported_refs(rename, machine.connection)[0] == refs
 
 
 def test_a_new_timeline_counts_as_the_start_of_a_retention(machine):

@@ -7,8 +7,8 @@ import random
 import pygit2
 from pygit2.enums import DiffOption
 
-from quorepo.storage.common_bytes import common_end, common_start
-from quorepo.storage.history.diff.hunks import hunks, needless_head, patch
+from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length
+from quorepo.storage.history.diff.hunks import hunks, patch, skippable_prefix_bytes
 
 # Many equal ones, so that changes can be moved up and down, and blank ones, which git looks past.
 WORDS = [b"\n", b"}\n", b"\t}\n", b"  x\n", b"if a:\n", b"b\n", b"\t\n"]
@@ -72,7 +72,7 @@ def test_random_changes_are_found_where_libgit2_finds_them_in_the_whole_texts(mo
         assert hunks(old, new) == plain_hunks(old, new)
         context_lines = chance.choice([0, 1, 3, 30])
         assert patch(old, new, context_lines) == plain_patch(old, new, context_lines)
-        shortened += needless_head(old, new) > 0
+        shortened += skippable_prefix_bytes(old, new) > 0
     assert shortened > 500
 
 
@@ -81,12 +81,16 @@ def test_common_ends_are_measured_in_bytes() -> None:
     for _ in range(300):
         text = chance.randbytes(chance.choice([0, 1, 50, 70_000]))
         one, other = text + b"a" + text, text + b"b" + text
-        assert common_start(one, other) == common_end(one, other, len(one)) == len(text)
-        assert common_start(text, one) == len(text)
+        assert (
+            common_prefix_length(one, other)
+            == common_suffix_length(one, other, len(one))
+            == len(text)
+        )
+        assert common_prefix_length(text, one) == len(text)
 
 
 def test_one_differing_bit_is_found_at_every_place() -> None:
     for place in range(600):
         other = bytes(place) + bytes([1 << place % 8]) + bytes(599 - place)
-        assert common_start(bytes(700), other) == place
-        assert common_end(bytes(700), other, 500) == min(500, 599 - place)
+        assert common_prefix_length(bytes(700), other) == place
+        assert common_suffix_length(bytes(700), other, 500) == min(500, 599 - place)

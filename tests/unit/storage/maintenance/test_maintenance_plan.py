@@ -13,9 +13,9 @@ from quorepo.storage.maintenance.maintenance_plan import (
     Bound,
     PackSize,
     geometric,
+    geometric_minimal,
     grouped_by_age,
     most_unreachable,
-    sparing,
     turn_of,
     within,
 )
@@ -87,7 +87,7 @@ def copies_of_an_object(choose, packs: list[PackSize]) -> float:
 
 def test_sparing_merges_copy_far_less_and_never_chase_large_packs() -> None:
     def spare(packs):
-        return sparing(packs, packs_max=50)
+        return geometric_minimal(packs, packs_max=50)
 
     usual = copies_of_an_object(geometric, [])
     assert copies_of_an_object(spare, []) < 0.6 * usual
@@ -194,7 +194,7 @@ def test_a_fork_after_every_push_pins_few_copies_of_the_source() -> None:
     for number in range(10_000):
         packs.append(PackSize(b"p%d" % number, 3, 1000, is_shared=True))
         if len(packs) > 50:
-            merged = within(packs, Bound(1 << 40), lambda packs: sparing(packs, 50))
+            merged = within(packs, Bound(1 << 40), lambda packs: geometric_minimal(packs, 50))
             size = sum(pack.pack_bytes for pack in merged)
             pinned += size
             packs = [pack for pack in packs if pack not in merged]

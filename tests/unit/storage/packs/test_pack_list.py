@@ -121,7 +121,7 @@ def test_a_set_lets_go_of_a_removed_pack_of_a_later_revision(tmp_path: Path) -> 
     for path in store.layout.pack_paths(store.repository_id, store.digests.pop()):
         path.unlink()
     older = store.packs
-    removed = store.cache.let_removed_go()
+    removed = store.cache.drop_deleted_packs()
     assert older.holds_any(removed)
     assert not store.packs.holds_any(removed)
 

@@ -237,11 +237,11 @@ def test_the_cache_lets_go_of_packs_that_were_removed(tmp_path: Path) -> None:
     retire_packs(store.layout, [(store.repository_id, retired)])  # it may be read there, or return
     for path in store.layout.pack_paths(store.repository_id, removed):
         path.unlink()
-    assert {pack.digest for pack in store.cache.let_removed_go()} == {removed}
+    assert {pack.digest for pack in store.cache.drop_deleted_packs()} == {removed}
     assert store.cache._objects.bytes_held // 20_000 == 2  # its object has left the memory too
     gc.collect()
     assert store.cache.open_packs == 2
-    assert not store.cache.let_removed_go()
+    assert not store.cache.drop_deleted_packs()
 
 
 def test_a_moved_pack_is_searched_once_for_each_move(tmp_path: Path) -> None:
@@ -379,5 +379,5 @@ def test_an_object_that_exceeds_the_cache_goes_with_the_next_cleanup():
     cache = PackCache(cache_bytes_max=1000)
     for size, stays in ((500, True), (2000, False)):
         cache._objects.put((1, size), 3, bytes(size))
-        cache.let_removed_go()
+        cache.drop_deleted_packs()
         assert (cache._objects.get((1, size)) is not None) == stays

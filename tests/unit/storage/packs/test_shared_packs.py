@@ -217,13 +217,13 @@ def test_a_pack_stays_open_until_its_last_link_is_removed(source):
     assert open_graph(source.packs)
 
     shutil.rmtree(source.path)
-    source.cache.let_removed_go()
+    source.cache.drop_deleted_packs()
     assert fork.packs.packs[0].shared is shared()
     assert fork.packs.get(FIRST_BLOB) == (BLOB, b"0")
 
     for store in (fork, unread):
         shutil.rmtree(store.path)
-    source.cache.let_removed_go()
+    source.cache.drop_deleted_packs()
     gc.collect()
     assert shared() is None
 

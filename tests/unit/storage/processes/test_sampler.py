@@ -14,7 +14,7 @@ from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE, SOCKET
 
 _PROGRAM = """
 import select, threading, time
-from quorepo.storage.processes.sampler import offer_samples
+from quorepo.storage.processes.sampler import start_profiler_thread
 
 def burst(secret):
     until = time.thread_time() + 0.001
@@ -24,7 +24,7 @@ def burst(secret):
 def rest():
     threading.Event().wait(0.002)
 
-offer_samples("test")
+start_profiler_thread("test")
 threading.Thread(target=threading.Event().wait, name="idle", daemon=True).start()
 while not select.select([0], [], [], 0)[0]:
     burst("hunter" + "2")

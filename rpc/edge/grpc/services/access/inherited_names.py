@@ -32,7 +32,7 @@ async def inherited_by(
     return [f"{name!r} inherits {one}" for one in found]
 
 
-async def refuse_namesake(
+async def refuse_reused_name(
     name: str, directory: Directory, integrations: Integrations, states: States
 ) -> None:
     """Raises Rejected if a new user would inherit the permissions of a removed user of the same

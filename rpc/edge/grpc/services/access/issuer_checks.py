@@ -54,7 +54,7 @@ def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
     return issuer
 
 
-def keep_unnamed(
+def keep_omitted_settings(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> None:
     """Carries over the old audience and token lifetime of an issuer with a URL, unless the request
@@ -119,7 +119,7 @@ def dropped_limits(
     return ", ".join(dropped)
 
 
-def unnamed_changes(
+def omitted_setting_warnings(
     issuer: access_pb2.Issuer, given: access_pb2.Issuer, old: access_pb2.Issuer
 ) -> list[str]:
     """Returns a warning for each setting of an issuer that a replacement changes although the

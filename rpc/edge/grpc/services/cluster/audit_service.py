@@ -22,7 +22,7 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.cluster.audit_pages import Page
 from quorepo.rpc.edge.grpc.services.common.conversions import page_size
-from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
+from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_forwarded
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
@@ -87,7 +87,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
 
         # Changes are in the replicated history, so only the node that the client asked reads them.
         # All other records are in each node's own files.
-        is_first = not was_passed_on(context)
+        is_first = not was_forwarded(context)
         wants_history = is_first and "change" in page.kinds
         wants_files = page.kinds != {"change"}
 

@@ -15,7 +15,7 @@ from quorepo.rpc.edge.members.peer_channels import (
     NoAnswer,
     PeerChannels,
     authorization_of,
-    was_passed_on,
+    was_forwarded,
 )
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.errors import InvalidArgument, NotFound, OutcomeUnknown, Rejected
@@ -60,7 +60,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     ) -> pb.GetActivityResponse:
         """Returns the activity of all nodes, and for a node that does not answer, the reason."""
         await self._guard.authorize("admin")
-        if was_passed_on(context):
+        if was_forwarded(context):
             return await self._activity.of_node()
         return await self._activity.of_cluster(authorization_of(context))
 
@@ -70,7 +70,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         """Cancels a running request on any node, without waiting until its client is told."""
         await self._guard.authorize("admin")
         name = node_of(request.id)
-        if name != self._node.name and not was_passed_on(context):
+        if name != self._node.name and not was_forwarded(context):
             for node in await self._activity.other_nodes():
                 if node.name == name:
                     return await self._cancel_at(name, node.grpc_address, request, context)
@@ -91,7 +91,7 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
             )
         if name == self._node.name:
             return await self._profiler.take(duration_s)
-        others = [] if was_passed_on(context) else await self._activity.other_nodes()
+        others = [] if was_forwarded(context) else await self._activity.other_nodes()
         address = next((node.grpc_address for node in others if node.name == name), None)
         if address is None:
             raise NotFound(f"there is no node {name[:100]!r}", next_step="quorepo node list")

@@ -115,7 +115,7 @@ def decoded_page(
     raise InvalidArgument("page_token is not a token of this service")
 
 
-def unhexed(history: History, values: Sequence[str]) -> list[bytes]:
+def decode_token_oids(history: History, values: Sequence[str]) -> list[bytes]:
     """Decodes a page token's object ids. Raises NotFound if the repository lacks one."""
     oids = [bytes.fromhex(value) for value in values]
     for oid in oids:
@@ -140,11 +140,13 @@ def tree_start(
         return {"tree": tree.hex(), "commit": commit.hex() if commit else "", "after": ""}
     start = {name: str(token[name]) for name in ("tree", "commit", "after")}
     if history.reached and start["commit"]:  # a commit is cheaper to check than a tree
-        [commit] = unhexed(history, [start["commit"]])
+        [commit] = decode_token_oids(history, [start["commit"]])
         if tree_of(history, view, commit.hex().encode(), folder)[1].hex() != start["tree"]:
             raise InvalidArgument("page_token is not a token of this service")
         return start
-    oids = unhexed(history, [start["tree"], *([start["commit"]] if start["commit"] else [])])
+    oids = decode_token_oids(
+        history, [start["tree"], *([start["commit"]] if start["commit"] else [])]
+    )
     for oid, kind in zip(oids, (TREE, COMMIT), strict=False):
         if history.objects.object_type(oid) != kind:
             raise InvalidArgument("page_token is not a token of this service")

@@ -167,7 +167,8 @@ class Views:
         """Raises RevisionNotReached if `wanted` is of an earlier incarnation and was lost."""
         if 0 < wanted.incarnation < view.row.incarnation:
             await self._reads.states.in_group(
-                view.group, lambda state: refuse_lost(state, view, wanted, RevisionNotReached)
+                view.group,
+                lambda state: refuse_lost_revision(state, view, wanted, RevisionNotReached),
             )
 
     def _report_age(self, context: Context) -> None:
@@ -191,7 +192,7 @@ def _positions(seen: bytes) -> dict[int, int]:
     return {int(group): int(index) for group, index in pairs}
 
 
-def refuse_lost(
+def refuse_lost_revision(
     state: Connection, view: RepositoryView, wanted: common_pb2.Revision, error: type[QuorepoError]
 ) -> None:
     """Raises `error` if the revision `wanted`, which dates from before a restore or recovery, was

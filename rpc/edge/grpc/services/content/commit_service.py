@@ -25,6 +25,7 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import (
     commit_messages,
     cut_commit,
     cut_to_fit,
+    decode_token_oids,
     decoded_page,
     encoded_page,
     fitting,
@@ -34,7 +35,6 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import (
     tag_message,
     tree_entry_message,
     tree_start,
-    unhexed,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.content.blame_stream import blame_messages
@@ -257,8 +257,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 tips, exclusions = _log_ends(history, view, request)
             else:
                 start.update(token)
-                tips = unhexed(history, token["tips"])
-                exclusions = unhexed(history, token["exclusions"])
+                tips = decode_token_oids(history, token["tips"])
+                exclusions = decode_token_oids(history, token["exclusions"])
             start["tips"] = [oid.hex() for oid in tips]
             start["exclusions"] = [oid.hex() for oid in exclusions]
 

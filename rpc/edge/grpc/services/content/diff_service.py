@@ -18,12 +18,12 @@ from quorepo.rpc.edge.grpc.services.common.foreign_revisions import (
 )
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
     cut_to_fit,
+    decode_token_oids,
     decoded_page,
     encoded_page,
     fill_change,
     normal_paths,
     read_timeout_s,
-    unhexed,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.content.diff_stream import diff_messages
@@ -94,7 +94,7 @@ def _check_trees(history: History, token: dict[str, Any]) -> None:
         if history.objects.object_type(oid) == COMMIT:
             line = (oid, *history.parents_of(oid)[:1])
             known.update(history.root_of(each, COMMIT)[1].hex() for each in line)
-    unhexed(history, [token[name] for name in ("old", "new") if token[name] not in known])
+    decode_token_oids(history, [token[name] for name in ("old", "new") if token[name] not in known])
 
 
 class DiffService(diff_pb2_grpc.DiffServiceServicer):

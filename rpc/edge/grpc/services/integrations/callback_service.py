@@ -97,7 +97,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         sees_tokens = authenticates or any(callback.authenticates for callback in former)
         if sees_tokens and not self._guard.may(caller(), "admin"):
             raise PermissionDenied("only an admin of '/' manages a callback that authenticates")
-        return self._access_calls.in_place_of_stored(CALLBACK, scope)
+        return self._access_calls.conditional_policy_change(CALLBACK, scope)
 
     async def ListCallbacks(
         self, request: callback_pb2.ListCallbacksRequest, context: Context

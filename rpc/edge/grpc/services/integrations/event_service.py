@@ -23,7 +23,7 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_feed import EventFeed
 from quorepo.rpc.edge.events.event_paths import EventPaths
-from quorepo.rpc.edge.events.event_stream import Crowd, EventStream
+from quorepo.rpc.edge.events.event_stream import EventStream, SharedWatchResources
 from quorepo.rpc.edge.events.watch_admission import WatchAdmission, WatchPace
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.error_status import Context
@@ -124,7 +124,9 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                 raise Unavailable("the repository was renamed meanwhile", next_step="try again")
             ctx.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
         user = user_of(user_served())
-        crowd = Crowd(self._feed.shared_reads, self._turns.mine(user), self._pace.of(user))
+        crowd = SharedWatchResources(
+            self._feed.shared_reads, self._turns.mine(user), self._pace.of(user)
+        )
         stream = self._new_stream(request, only, lambda: ctx.identity, crowd)
         await stream.begin()
         return stream

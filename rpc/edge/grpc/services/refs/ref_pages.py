@@ -36,7 +36,7 @@ class Page(NamedTuple):
 
     response: ref_pb2.ListRefsResponse  # with its refs alone
     last: bytes  # the key of its last ref; empty when no page follows
-    revisions: bytes = b""  # see `left_by_date`
+    revisions: bytes = b""  # see `next_refs_by_date`
 
 
 def rows_under(view: RepositoryView, prefix: bytes, descending: bool = False) -> Iterator[_Row]:
@@ -100,7 +100,7 @@ def _encoded_refs(block: Block) -> bytes:
     return encoded
 
 
-def left_by_name(
+def next_refs_by_name(
     rows: Iterable[_Row], after: bytes, descending: bool, count: int
 ) -> list[tuple[bytes, _Row]]:
     """Returns `count` refs that follow the key `after`, each with its key. `rows` are in order."""
@@ -109,7 +109,7 @@ def left_by_name(
     return [(row[0], row) for row in itertools.islice(rows, count)]
 
 
-def left_by_date(
+def next_refs_by_date(
     history: History,
     view: RepositoryView,
     rows: Iterable[_Row],

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
-from quorepo.rpc.edge.grpc.services.common.views import Views, refuse_lost
+from quorepo.rpc.edge.grpc.services.common.views import Views, refuse_lost_revision
 from quorepo.rpc.edge.grpc.services.refs.ref_log import full_name
 from quorepo.rpc.edge.grpc.services.refs.ref_updates import raise_refusal
 from quorepo.rpc.edge.maintenance.history_cuts import HistoryWasCut
@@ -51,7 +51,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.moments import undated_period
+from quorepo.storage.moments import wrong_clock_message
 from quorepo.v1.common_pb2 import Consistency, Revision
 from quorepo.v1.ref_pb2 import RestoreRefsRequest, RestoreRefsResponse
 
@@ -235,7 +235,7 @@ def _counter_at(connection: Connection, view: RepositoryView, moment: Timestamp)
 
     time_ms = max(0, moment.seconds) * 1000 + moment.nanos // 1_000_000
     if rewind := rewind_over(connection, view.row.repository_id, time_ms):
-        cause, advice = undated_period(rewind.trusted_ms, rewind.to_ms)
+        cause, advice = wrong_clock_message(rewind.trusted_ms, rewind.to_ms)
         raise InvalidArgument(cause, next_step=advice)
     return undo.counter_at(connection, view.row.repository_id, time_ms)
 
@@ -244,7 +244,7 @@ def _counter_before(connection: Connection, view: RepositoryView, before: Revisi
     """Returns the counter that precedes a revision; None if the history begins later."""
     row = view.row
     if 0 < before.incarnation < row.incarnation:
-        refuse_lost(connection, view, before, InvalidArgument)
+        refuse_lost_revision(connection, view, before, InvalidArgument)
     elif before.incarnation != row.incarnation or before.counter > row.counter:
         raise InvalidArgument(
             f"{view.path!r} has no revision {before.incarnation}.{before.counter}; "

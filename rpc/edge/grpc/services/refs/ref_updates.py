@@ -21,7 +21,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.grpc.calls.error_status import NameConflict, ReferencesMismatch, to_status
-from quorepo.rpc.edge.grpc.calls.interceptor import caller, end_after_answer
+from quorepo.rpc.edge.grpc.calls.interceptor import caller, finish_record_later
 from quorepo.rpc.edge.grpc.calls.message_digests import ref_update_digest
 from quorepo.rpc.edge.grpc.services.common.read_messages import ANSWER_BYTES_MAX
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -142,7 +142,7 @@ class RefUpdates:
         except BaseException as end:
             for part in parts:
                 part.failed(end)
-                end_after_answer(part)
+                finish_record_later(part)
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
@@ -157,7 +157,7 @@ class RefUpdates:
                 outcomes[number] = UpdateOutcome(outcome.request_id, error)
                 self._metrics.errors.labels(error.reason).inc()
                 parts[number].failed(error)
-            end_after_answer(parts[number])
+            finish_record_later(parts[number])
         return ref_pb2.BatchUpdateRefsResponse(items=[self._item(outcome) for outcome in outcomes])
 
     async def run(

@@ -108,7 +108,7 @@ class FolderMoves:
     repository_rules: RepositoryRules
     reviews: FolderReviews
 
-    async def is_meant(self, request: RenameRepositoryRequest, origin: Origin) -> bool:
+    async def is_folder_request(self, request: RenameRepositoryRequest, origin: Origin) -> bool:
         """Returns whether a rename request refers to a folder rather than a repository.
 
         Programs may rely on final slashes being ignored. So `team/app/` stays a repository, unless
@@ -416,7 +416,7 @@ class FolderMoves:
 
     async def _clear(self, run: _Run) -> None:
         folders, read = run.folders, self.directory.many_rows
-        await self._change(run, folders.settled_webhooks(run.new, await self._event_cursor()))
+        await self._change(run, folders.ended_webhook_scopes(run.new, await self._event_cursor()))
         await self._rebind(run, keeps_old=False)
         own_rules = await read(repository_policies, RULE, folders.target)
         await self._change(run, folders.updated_rules(row for _, row in own_rules))

@@ -149,7 +149,7 @@ class Folders:
             change.set_policy.expected_digest = _digest(one.record)
             yield change
 
-    def settled_webhooks(self, new: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
+    def ended_webhook_scopes(self, new: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
         """Yields the changes that end the moved webhooks' subscription to the source folder at
         `cursor`.
         """

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTar
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.imports.lfs_import import LfsMode
 from quorepo.rpc.edge.imports.running import Imports, Operation
-from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
+from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_forwarded
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
@@ -256,7 +256,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         Returns its answer, or None and a clause for the error message that says why there is none.
         """
         node = self._imports.node_of(request.name)
-        if node == self._node.name or was_passed_on(context):
+        if node == self._node.name or was_forwarded(context):
             return None, ""
         rows = await self._states.in_thread(self._directory.nodes)
         address = next((row.grpc_address for row in rows if row.name == node), "")

@@ -138,7 +138,7 @@ class UpdateCalls:
     ) -> repository_pb2.RenameRepositoryResponse:
         """Renames a repository or moves a folder."""
         origin = self._origins.of(request)
-        if await self._folder_moves.is_meant(request, origin):
+        if await self._folder_moves.is_folder_request(request, origin):
             return await self._folder_moves.move(request, origin)
         try:
             return await self._rename(request, context, origin)

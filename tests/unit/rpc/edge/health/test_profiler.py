@@ -13,7 +13,8 @@ from quorepo.storage.processes.sampler import FIFO_NAME, FOLDER_VARIABLE
 
 _BUSY = "print(flush=True)\nwhile True: pass"
 _SAMPLED = (
-    f"from quorepo.storage.processes.sampler import offer_samples\noffer_samples('worker')\n{_BUSY}"
+    "from quorepo.storage.processes.sampler import start_profiler_thread\n"
+    f"start_profiler_thread('worker')\n{_BUSY}"
 )
 
 

@@ -44,7 +44,7 @@ def test_nodes_that_are_slow_in_turns_never_all_leave_on_stale_health_checks():
                 node.reads_in_time = True
             elif event == "quick":
                 quick.add(number)
-                node.note_quick()
+                node.note_no_longer_slow()
             else:
                 node.is_outdone = bool(quick) and number not in quick
 

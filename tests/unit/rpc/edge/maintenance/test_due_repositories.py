@@ -168,7 +168,7 @@ async def test_a_repack_waits_only_for_a_bounded_growth(state, clock, monkeypatc
 
 async def test_a_busy_repository_keeps_its_turn_and_delays_no_other(state, clock):
     due = DueRepositories(state.reader, StorageSection())
-    await due.count_again(IDS[:2])
+    await due.recount_packs(IDS[:2])
     due.to_repack |= {IDS[1]: True, IDS[2]: False}
     assert list(due.take_repacks()) == [(IDS[1], True), (IDS[2], False)]
     assert due.to_repack == {IDS[0]: False}

@@ -15,7 +15,7 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.client.synchronous.cluster import Cluster
-from quorepo.rpc.edge.members.membership_plan import removal_way_out
+from quorepo.rpc.edge.members.membership_plan import removal_advice
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
@@ -188,5 +188,5 @@ def test_the_way_out_of_a_removal_names_what_it_waits_for() -> None:
     status = core_pb2.CoreStatus()
     for role, reason in (("leader", "only 1 can be reached"), ("follower", "old"), ("leader", "")):
         status.views.add().groups.add(role=role, waits_for=reason)
-    way_out = removal_way_out(status)
+    way_out = removal_advice(status)
     assert way_out.startswith("it waits (only 1 can be reached): bring the other nodes back")
