@@ -1,1 +1,2 @@
-"""The data directory: where files lie, how they become durable, and how much space is left."""
+"""The data directory: where files are stored, how they become durable, and how much
+space is left."""

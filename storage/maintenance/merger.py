@@ -134,7 +134,7 @@ class Merger:
         return self._depths[self.numbers[oid]]
 
     def allows(self, oid: bytes, base: bytes) -> bool:
-        """Tells whether an object may be a delta of `base`."""
+        """Returns whether an object may be stored as a delta against `base`."""
         return self._islands is None or self._islands.allows(oid, base)
 
     def copy_all(self, kind: int) -> None:

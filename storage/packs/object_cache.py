@@ -39,7 +39,7 @@ class ObjectCache:
             return found
 
     def put(self, key: tuple[int, int], type_num: int, content: bytes) -> None:
-        """Keeps an object, and drops old ones to make room."""
+        """Caches an object, and evicts old ones to stay within the limit."""
         with self._lock:
             if key in self._objects:
                 return

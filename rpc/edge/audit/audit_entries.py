@@ -77,7 +77,9 @@ class Query(NamedTuple):
         return self.user in ("", user or ANYONE) or user.startswith(f"{self.user}:")
 
     def wants_repository(self, path: str, repository_id: str) -> bool:
-        """Returns whether an entry with this path and id lies in the path that was asked for."""
+        """Returns whether an entry with this path and id is at or below the path that the query
+        names.
+        """
         if self.path.endswith("/"):
             return self.path == "/" or path.startswith(self.path)
         return path == self.path or "" != repository_id == self.repository_id

@@ -51,7 +51,9 @@ class TagSummary(NamedTuple):
 
 
 def summary_of(history: History, oid: bytes) -> Summary:
-    """Returns a commit's message, people and parents, cut for display. Reads packs."""
+    """Returns a commit's message, author, committer and parents, truncated for display. Reads
+    packs.
+    """
     content = start_of(history.objects, oid, _READ_BYTES_MAX + 1)[1]
     fields = fields_of(content[:_READ_BYTES_MAX], b"")
 
@@ -72,7 +74,7 @@ def listed_summary_of(history: History, oid: bytes) -> Summary:
 
 
 def tag_summary_of(history: History, oid: bytes) -> TagSummary:
-    """Returns an annotated tag's message and tagger, cut for display. Reads packs."""
+    """Returns an annotated tag's message and tagger, truncated for display. Reads packs."""
     content = start_of(history.objects, oid, _READ_BYTES_MAX)[1]
     header, gap, message = content.partition(b"\n\n")
     # `fields_of` reads commits, whose author has the format of a tagger.

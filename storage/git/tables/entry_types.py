@@ -32,14 +32,14 @@ def entry_types(objects: PackSet, pack: PackFile) -> bytes:
 
 
 def stage_entry_table(layout: GroupLayout, pack: PackFile, types: bytes) -> None:
-    """Writes the entry table of a pack in quarantine, if the pack is large."""
+    """Writes the reverse index of a pack in quarantine, if the pack is large."""
     if pack.object_count >= TABLE_OBJECTS_MIN:
         content = encode_entries(pack.digest, pack.entry_table(), types)
         stage_derived(layout, pack.digest, ENTRIES_KIND, content)
 
 
 def write_entry_table(objects: PackSet, pack: PackFile) -> None:
-    """Writes the entry table of a large stored pack, unless the pack has a sound table."""
+    """Writes the reverse index of a large stored pack, unless the pack has an intact one."""
     if pack.object_count < TABLE_OBJECTS_MIN:
         return
 

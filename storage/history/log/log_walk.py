@@ -98,7 +98,7 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
 
 
 def last_commit_for_path(history: History, tip: bytes, path: bytes) -> bytes | None:
-    """Returns the newest commit that changed what lies at a path; None when none ever had it."""
+    """Returns the newest commit that changed a path; None if no commit ever had it."""
     return next(commits_of(history, LogQuery((tip,), paths=(path,))), None)
 
 
