@@ -53,7 +53,7 @@ def unmapped_marker(layout: GroupLayout, digest: bytes) -> Path:
 def expire_open_files(layout: GroupLayout) -> None:
     """Makes all processes reopen their packs and derived files, and rebuild their cached responses.
 
-    They compare the folder's timestamp (`pack_set.healed_ns`). Raises OSError.
+    They compare the folder's timestamp (`pack_set.last_repair_ns`). Raises OSError.
     """
     layout.damaged.mkdir(mode=0o700, exist_ok=True)
     os.utime(layout.damaged)

@@ -146,7 +146,7 @@ def spend(steps: float = 1) -> None:
             raise budget.stop or TooMuchWork
 
 
-def take_long() -> None:
+def require_long_read() -> None:
     """Raises TooMuchWork unless the current budget allows a long read. Call it before a step that
     needs one.
     """

@@ -13,8 +13,8 @@ from quorepo.rpc.edge.request.uploads import Bodies, Incoming
 from quorepo.storage.git.protocol.fetch_parser import parse_v0_request, parse_v2_request
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, V2Request
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packs.pack_set import healed_ns
-from quorepo.storage.packs.read_budget import take_long
+from quorepo.storage.packs.pack_set import last_repair_ns
+from quorepo.storage.packs.read_budget import require_long_read
 
 # A request of that size is parsed in less time than a thread takes to begin.
 _PARSED_AT_ONCE_BYTES = 8 * 1024
@@ -49,7 +49,7 @@ async def read_command(
             parse = partial(_parse_large, parts.limits, view, version, body)
             return Command(await parts.reads.states.in_thread(parse), None, None)
 
-    reply_key = (healed_ns(view.layout), version, body) if may_share else None
+    reply_key = (last_repair_ns(view.layout), version, body) if may_share else None
     cached = None
     if reply_key and has_digest(view):  # computing the digest could block the event loop
         cached = parts.small_replies.get((view_digest(view), *reply_key))
@@ -81,7 +81,7 @@ def _parse_large(
 
     The request stays in memory during the whole download. Shared ids take a ninth of the space.
     """
-    take_long()
+    require_long_read()
     request = _parse(limits, view, version, body)
     if not isinstance(request, FetchRequest):
         return request

@@ -15,7 +15,7 @@ from quorepo.storage.git.builder.pack_builder import form_for
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.upload_pack import included_tags
-from quorepo.storage.packs.pack_set import healed_ns
+from quorepo.storage.packs.pack_set import last_repair_ns
 from quorepo.storage.workers.job_frames import encode
 
 # Above that, what concerns every ref or line of a request takes long enough for a thread.
@@ -77,7 +77,7 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
         return _digest([b"".join(tag for tag, _ in included_tags(request, refs))])
 
     included = view.encoded(_TAGS, tags) if request.include_tag else b""
-    return _digest([view.repository_id.encode(), b"%d" % healed_ns(view.layout), included])
+    return _digest([view.repository_id.encode(), b"%d" % last_repair_ns(view.layout), included])
 
 
 def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:

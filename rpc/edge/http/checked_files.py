@@ -29,7 +29,7 @@ from quorepo.storage.history.archives.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.diff.charsets import charset_of
 from quorepo.storage.objectformat import Hash
 from quorepo.storage.packs.fast_zlib import zlib
-from quorepo.storage.packs.pack_set import healed_ns
+from quorepo.storage.packs.pack_set import last_repair_ns
 
 _BLOCK_BYTES = 256 * 1024
 _BLOCKS_PER_STEP = 4  # in one turn of a thread
@@ -189,7 +189,7 @@ class CheckedFiles:
 
     def _check_of(self, file: RawFile) -> _Check:
         # After a repair, an unfinished check may have hashed bytes of the damaged copy.
-        key = file.repository, file.oid, file.size, healed_ns(file.layout)
+        key = file.repository, file.oid, file.size, last_repair_ns(file.layout)
         check = self._checks.get(key)
         if check is None or check.has_met_damage:
             check = _Check(file)

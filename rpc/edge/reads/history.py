@@ -46,7 +46,7 @@ from quorepo.storage.history.streams import (
     WriteStream,
     decode_part,
 )
-from quorepo.storage.packs.pack_set import healed_ns
+from quorepo.storage.packs.pack_set import last_repair_ns
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
@@ -163,7 +163,7 @@ class HistoryReads:
         foreign = view.foreign
         # A cache must not show a source's objects to the other readers of the repository.
         key = view.repository_id + (f"+{foreign.source.repository_id}" if foreign else "")
-        key += f"@{healed_ns(view.layout)}"  # nor keep what it read from a damaged pack
+        key += f"@{last_repair_ns(view.layout)}"  # nor keep what it read from a damaged pack
         with self._lock:
             self._uses_since_trim += 1
             if self._uses_since_trim > len(self._caches) // 8:  # a trim looks at all of them

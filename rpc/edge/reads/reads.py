@@ -46,7 +46,7 @@ from quorepo.storage.moments import Moment, split_address
 from quorepo.storage.names import AT, invisible_part
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
-from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once, take_long
+from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once, require_long_read
 from quorepo.storage.processes.tasks import shielded
 
 Consistency = Literal["linearizable", "local"]
@@ -454,7 +454,7 @@ class Reads:
         if found is None:
             found = reader.snapshot_within(row.repository_id, _SHORT_REFS_MAX, packs)
         if found is None:
-            take_long()
+            require_long_read()
             try:
                 found = reader.snapshot(row.repository_id, packs)
             except NotFound:

@@ -38,7 +38,7 @@ from quorepo.storage.packs.pack_set import (
     PackSet,
     PackSetDescription,
     describe,
-    healed_ns,
+    last_repair_ns,
 )
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.read_budget import give_up, spend
@@ -110,7 +110,7 @@ class RepositoryView:
         self._hidden = hidden_prefixes
         self._lock = threading.Lock()
         self._packs: PackSet | None = None
-        self._packs_healed_ns = 0  # before they were opened
+        self._packs_last_repair_ns = 0  # before they were opened
         self._on_open = on_open
         # Kept until this view's packs are open, because most packs are the same.
         self._packs_before: PackSet | None = (
@@ -190,7 +190,7 @@ class RepositoryView:
         with self._lock:
             packs = self._packs
             if packs is None:
-                self._packs_healed_ns = healed_ns(self.layout)
+                self._packs_last_repair_ns = last_repair_ns(self.layout)
                 packs = self._packs = self._pack_cache.open(
                     self.layout, self.repository_id, self._digests, self.object_format
                 )
@@ -229,7 +229,7 @@ class RepositoryView:
     def close_packs_if_repaired(self) -> None:
         """Releases the packs if a damaged pack was replaced since they were opened. Running reads
         keep their packs."""
-        if self._packs is not None and self._packs_healed_ns != healed_ns(self.layout):
+        if self._packs is not None and self._packs_last_repair_ns != last_repair_ns(self.layout):
             self.close_packs()
 
     def describe(self) -> PackSetDescription:

@@ -14,8 +14,8 @@ from quorepo.storage.packs.read_budget import (
     LONG_READ,
     SHORT_READ,
     TooMuchWork,
+    require_long_read,
     spend,
-    take_long,
 )
 
 
@@ -90,7 +90,7 @@ class LongRead:
             return await edge.states.in_thread(self._read)
 
     def _read(self):
-        take_long()
+        require_long_read()
         self.starts += 1
         self.is_running = True
         try:
