@@ -1,1 +1,1 @@
-"""Clones and fetches for every protocol: answers, bundles, and their caches."""
+"""Serves clones and fetches over HTTP, SSH and gRPC, and caches the packs that it builds."""

@@ -1,6 +1,7 @@
 """Runs the worker jobs of fetches, and builds each pack once for the whole node.
 
-A front has no workers and no cached packs. It reaches these classes through the two protocols.
+A front has no workers and no cached packs. So fetches use the interfaces `Builds` and `Claim`,
+which a front implements by calling the edge.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Prepare = Callable[[Path], Awaitable[BuildPack]]  # returns the job that writes 
 
 
 class PackSource(NamedTuple):
-    """The stored packs that an answer is built from."""
+    """The repository's stored packs, from which a fetch's pack is built."""
 
     repository: PackSetDescription
     object_format: ObjectFormat
@@ -38,50 +39,54 @@ class PackSource(NamedTuple):
 
     @classmethod
     def of(cls, view: RepositoryView) -> PackSource:
-        """Returns the packs of a view."""
+        """Describes the packs that a view of a repository has."""
         size = sum(row.pack_bytes for row in view.pack_rows)
         return cls(view.describe(), view.object_format, size)
 
 
 class Claim(Protocol):
-    """One request's hold on an entry of the fetch cache, which keeps the entry's file."""
+    """A request's pin on one entry of the pack cache, which protects it from LRU eviction."""
 
     answer: Answer | None
     source: str  # hit, shared or built
 
     async def check_capacity(self) -> None:
-        """Raises Unavailable if a build could neither run nor wait."""
+        """Raises Unavailable if all fetch slots are taken and their queue is full."""
 
     async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
-        """Builds the answer, or waits for the equal build that is running."""
+        """Builds the pack, or waits for an identical build that is already running."""
 
     async def narrow(self) -> None:
-        """Moves the claim to an entry that only requests with the same view share."""
+        """Switches to a cache entry shared only by requests with the same `view_digest`."""
 
     async def drop(self) -> None:
-        """Evicts the answer, because it could not be sent."""
+        """Evicts the pack from the cache, because it could not be sent."""
 
 
 class Builds(Protocol):
-    """The node's workers and fetch cache, as fetches use them."""
+    """The interface through which fetches run worker jobs and use the node's pack cache."""
 
     async def run[T](self, job: Job[T], repository: PackSetDescription) -> T:
-        """Waits for a fetch slot, and runs a job."""
+        """Runs a job in a worker process, after waiting for a free fetch slot."""
 
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription
     ) -> Negotiation:
-        """Runs a negotiation that this process has not cached under `key`."""
+        """Finds a fetch's common commits in a worker. `key` is the result's cache key."""
 
     def claim(
         self, key: bytes, seen: bytes, packs: Sequence[bytes]
     ) -> contextlib.AbstractAsyncContextManager[Claim]:
-        """Looks up the answer for a view with the digest `seen` and these packs."""
+        """Looks up and pins the cache entry for `key`.
+
+        `seen` is the request's `view_digest`, and `packs` has the digests of its stored packs. A
+        cached pack that does not fit them is not returned.
+        """
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class EdgeBuilds:
-    """Implements `Builds` with the edge's workers and cache."""
+    """Implements `Builds` in the edge process, which owns the workers and the pack cache."""
 
     cache: FetchCache
     disk: DiskReserve
@@ -115,7 +120,7 @@ class EdgeBuilds:
 
 
 class EdgeClaim:
-    """Implements `Claim` in the edge."""
+    """Implements `Claim` in the edge process, which owns the pack cache."""
 
     def __init__(
         self, builds: EdgeBuilds, key: bytes, seen: bytes, held: contextlib.ExitStack
@@ -128,7 +133,7 @@ class EdgeClaim:
 
     @property
     def needs_job(self) -> bool:
-        """Whether `build` would start a build now."""
+        """Whether the pack is neither cached nor being built."""
         return not (self._cache.get(self._key) or self._cache.is_building(self._key))
 
     async def check_capacity(self) -> None:

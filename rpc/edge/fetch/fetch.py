@@ -46,7 +46,7 @@ from quorepo.storage.git.protocol.pktline import FLUSH, error_packet
 
 
 class Fetches(FetchParts):
-    """Serves clones and fetches for every protocol."""
+    """Serves clones and fetches over HTTP, SSH and gRPC."""
 
     async def advertise(
         self,
@@ -109,7 +109,7 @@ class Fetches(FetchParts):
         notice: str = "",
         notify: Notify | None = None,
     ) -> RepositoryView:
-        """Serves the body of one upload-pack request; what goes wrong is part of the answer.
+        """Serves one git-upload-pack request, and reports most errors within git's protocol.
 
         Args:
             path: normalized; it may name a moment.
@@ -124,7 +124,7 @@ class Fetches(FetchParts):
 
         Raises:
             NotFound: no such repository. Nothing was written to `reply`.
-            Unavailable: that can't be told now. Nothing was written to `reply`.
+            Unavailable: this node cannot open it now. Nothing was written to `reply`.
             Unauthenticated: a caller without a credential wants a former tip.
             ConnectionError, CancelledError: the client is gone.
         """
@@ -182,8 +182,11 @@ class Fetches(FetchParts):
         await reply.write(refusal(str(error)))
 
     def job(self) -> BackgroundJob:
-        """Returns the job that empties the caches after a purge or an erasure, because their keys
-        do not tell the repository. It runs as often as the core's sweep."""
+        """Returns the background job that clears the fetch caches after a purge or an erasure.
+
+        It drops all entries, because a key does not show its repository. It runs as often as the
+        core's sweep.
+        """
         known, doomed = 0, set[bytes]()
 
         async def step() -> None:

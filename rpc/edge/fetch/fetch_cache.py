@@ -1,12 +1,11 @@
-"""Finished answers to fetches, shared by all sessions of this edge, and built once.
+"""Caches the packs that were built for fetches, so that identical requests share one build.
 
-Owns which answers are kept, the files they lie in and their total size. A key names the objects
-of an answer (`fetch_keys.py`), and the caller proves that its client may have them. Must not know
-how an answer is built or sent.
+A key names the objects of a pack (`fetch_keys.py`) and authorizes nothing: the caller must first
+prove that its client may have them.
 
-An answer consists of parts of files: of stored packs, which cost nothing here, and of a file of its
-own. A file is removed when the answer is dropped, even while a request still sends it, because that
-request has the file open.
+A cached pack, an `Answer`, consists of byte ranges of stored packs, which cost no space here, and
+of a file of its own. That file is unlinked on eviction, even while a request still sends it,
+because that request has it open.
 """
 
 from __future__ import annotations
@@ -77,12 +76,15 @@ class Answer(CachedPack):
     _trailer: asyncio.Future[bytes] | None = field(default=None, repr=False)
 
     def fits(self, view: bytes, packs: Iterable[bytes]) -> bool:
-        """Whether this answer may be sent from the view with this digest and these packs."""
+        """Returns whether a request with this `view_digest` and these stored packs may get it."""
         return self.only_for in (None, view) and (not self.packs or self.packs.issubset(packs))
 
     @contextlib.contextmanager
     def open(self) -> Iterator[list[FilePart]]:
-        """The parts as open files. Raises DamagedPack when one of them is gone."""
+        """Opens the pack's files, and yields their byte ranges.
+
+        Raises DamagedPack when one of them is gone.
+        """
         with contextlib.ExitStack() as stack:
             try:
                 paths = {path for path, _, _ in self.parts}
@@ -94,15 +96,14 @@ class Answer(CachedPack):
             yield [FilePart(files[path], start, end) for path, start, end in self.parts]
 
     def note_use(self, view: RepositoryView, queue: CheckQueue) -> None:
-        """Asks for a check of the files that this answer's bytes come from."""
+        """Queues the files that this pack was read from for a background integrity check."""
         queue.note_packs(view, self.unchecked)
         if self.file_bytes:
             own = StoredFile(self.file, self.file_bytes, self.file_crc32)
             queue.note(self.file, view.layout, self.file_bytes, lambda: [own])
 
     def start_trailer(self) -> None:
-        """Begins to compute what `trailer` waits for, once for all requests that send this
-        answer."""
+        """Starts computing the pack's trailing checksum in a thread, once for all requests."""
         if not self.is_sealed and (self._trailer is None or _has_failed(self._trailer)):
             self._trailer = asyncio.get_running_loop().run_in_executor(_hashing, self._hash)
             log_failure(self._trailer, "hash pack")
@@ -148,42 +149,45 @@ class FetchCache:
 
     @property
     def answers_held(self) -> int:
-        """How many answers are kept."""
+        """The number of cached packs."""
         return len(self._answers)
 
     @property
     def bytes_held(self) -> int:
-        """The size of the files of all kept answers."""
+        """The disk space of the cached packs' own files."""
         return self._bytes
 
     def paths(self) -> set[Path]:
-        """The files of all kept answers."""
+        """Returns the paths of the cached packs' own files."""
         return {answer.file for answer in self._answers.values() if answer.file_bytes}
 
     def get(self, key: bytes) -> Answer | None:
-        """Returns the cached answer and marks it as recently used; None if there is none."""
+        """Returns the cached pack and marks it as recently used; None if there is none."""
         answer = self._answers.get(key)
         if answer is not None:
             self._answers.move_to_end(key)
         return answer
 
     def is_building(self, key: bytes) -> bool:
-        """Whether this answer is being built now."""
+        """Returns whether the pack with this key is being built now."""
         return key in self._builds
 
     def drop(self, key: bytes) -> None:
-        """Evicts an answer that is no longer valid."""
+        """Evicts a pack and deletes its file, even if requests still use it."""
         answer = self._answers.pop(key, None)
         self._oversized.pop(key, None)
         if answer is not None:
             self._remove(answer)
 
     def keys(self) -> set[bytes]:
-        """The keys of all answers that are kept or being built."""
+        """Returns the keys of all packs that are cached or being built."""
         return {*self._answers, *cast("Iterable[bytes]", self._builds)}
 
     def drop_idle(self, keys: set[bytes]) -> set[bytes]:
-        """Drops these answers. Returns the keys of those that are still being built or sent."""
+        """Evicts these packs unless they are in use.
+
+        Returns the keys of those that are still being built or sent.
+        """
         busy = {key for key in keys if key in self._users or self.is_building(key)}
         for key in keys - busy:
             self.drop(key)
@@ -198,7 +202,7 @@ class FetchCache:
         reclaim_space: ReclaimSpace | None = None,
         view: bytes = b"",
     ) -> Answer:
-        """Returns the cached answer, or calls `build` once for all concurrent requests.
+        """Returns the cached pack, or calls `build` once for all concurrent requests.
 
         `listener` hears of its progress. A full disk gets `reclaim_space` and a second attempt.
         `view` is the digest of the view that `build` reads. Raises what `build` raises.
@@ -214,9 +218,9 @@ class FetchCache:
     async def within_reserve[T](
         self, disk: DiskReserve, file: Path, work: Coroutine[Any, Any, T]
     ) -> T:
-        """Runs `work`, which may write an answer's `file`, and watches the free disk space.
+        """Runs `work`, and cancels it if the `file` that it writes leaves too little disk space.
 
-        Raises StorageFull, and ends the work, when that file takes space which others need.
+        Raises StorageFull in that case.
         """
         task = asyncio.create_task(work)
         try:
@@ -245,7 +249,7 @@ class FetchCache:
 
     @contextlib.contextmanager
     def using(self, key: bytes) -> Iterator[None]:
-        """Keeps the answer for `key` until the block ends, even if it exceeds the cache's size.
+        """Pins the pack for `key` during the block, even if it exceeds the cache's size.
 
         Enter it before `build`: another waiter may finish with the answer before this one wakes.
         """
@@ -336,7 +340,7 @@ class FetchCache:
                     return
 
     def _drop_unused(self) -> bool:
-        """Frees space on a full disk. Says whether there was something to drop."""
+        """Evicts all unused packs, and returns whether that freed disk space."""
         before = self._bytes
         for key in self._answers.keys() - self._users.keys():
             self.drop(key)
@@ -370,13 +374,16 @@ def _ids(negotiation: Negotiation) -> int:
 
 
 class FetchFiles:
-    """The folder of the files that workers make for one request. None outlives a restart."""
+    """The data directory's folder for temporary files, such as the packs built for fetches.
+
+    None outlives a restart.
+    """
 
     def __init__(self, data_dir: Path) -> None:
         self._folder = data_dir / "tmp"
 
     def clear(self) -> None:
-        """Makes the folder, and removes what an edge left in it that was here before."""
+        """Creates the folder, and deletes the files that an earlier edge process left in it."""
         # The edge may start before the core, and `parents` would leave the data directory open.
         for folder in (self._folder.parent, self._folder):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -386,5 +393,5 @@ class FetchFiles:
             shutil.rmtree(folder)
 
     def new(self) -> Path:
-        """An unused file name. The caller removes the file."""
+        """Returns an unused path in the folder. The caller removes the file."""
         return self._folder / f"fetch-{uuid.uuid4().hex}.pack"

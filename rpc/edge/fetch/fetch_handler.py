@@ -80,7 +80,7 @@ class _CredentialWanted(Unauthenticated):
 
 
 class FetchHandler:
-    """One fetch request, from its negotiation to the last byte of its pack."""
+    """Serves one `fetch` command, from its negotiation to the last byte of its pack."""
 
     def __init__(
         self,
@@ -204,7 +204,7 @@ class FetchHandler:
         return await self._parts.reads.open(self._view.address, consistency="local")
 
     async def _load(self) -> None:
-        """Loads the packs, with progress. A cached answer names their files, too."""
+        """Loads evicted packs from the tier, with progress. A cached pack needs them, too."""
         loads, request = self._parts.reads.loads, self._request
         if not loads.is_on or loads.is_leased(repository := self._view.describe()):
             return
@@ -347,8 +347,11 @@ class FetchHandler:
             return await self._negotiate_with(self._view, former)
 
     async def _former_tips(self) -> list[bytes]:
-        """Wants that were branch tips before a forced push. A client may have seen them earlier, or
-        a job was queued for them. Some readers get them only for minutes."""
+        """Returns the wants that were ref tips before a forced push.
+
+        A client may have seen them earlier, or a job was queued for them. Some readers get them
+        only for minutes.
+        """
         if self._view.address != self._view.path:
             return []  # a moment has only its own refs
         ctx = current_request()
@@ -444,6 +447,7 @@ class FetchHandler:
             )
 
     async def _notify(self, message: str) -> None:
+        """Sends an error in a form that the client can still read, or aborts the response."""
         if not self._answering:
             await self._reply.write(request_error(self._request, message))
         elif frames := error_frames(self._request, message):

@@ -1,4 +1,4 @@
-"""Computes the keys of the cache of fetches.
+"""Computes the keys under which negotiations and packs are cached.
 
 Invariant: a key has everything that the cached result depends on, or a client could get another
 client's answer. A negotiation proves that a client may have its wants, so its key has all that the
@@ -42,18 +42,18 @@ def view_digest(view: RepositoryView) -> bytes:
 
 
 def has_digest(view: RepositoryView) -> bool:
-    """Whether `view_digest` is known already: then it reads nothing."""
+    """Returns whether the view's `view_digest` is cached, so that getting it needs no I/O."""
     return view.has_encoded(_DIGEST)
 
 
 def is_cheap(view: RepositoryView, request: FetchRequest) -> bool:
-    """Returns whether the request's keys and job arguments are too cheap to need a thread."""
+    """Returns whether a fetch has so few refs and lines that the event loop may process them."""
     has_few_refs = len(view.refs) <= _CHEAP_REFS_MAX
     return has_digest(view) and has_few_refs and weighted_lines(request) <= _CHEAP_LINES_MAX
 
 
 def weighted_lines(request: FetchRequest) -> int:
-    """Returns the number of a request's lines, in which a ref name counts as many object ids."""
+    """Estimates a request's cost in lines: an object id counts 1, and a ref name 100."""
     ids = len(request.wants) + len(request.haves) + len(request.client_shallow)
     return ids + _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
 

@@ -34,7 +34,7 @@ _spare: list[bytearray] = []  # quick writes that have left; of the event loop a
 
 
 def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes | None:
-    """Returns all that `send_pack` would write, if the pack is small and sealed; else None.
+    """Returns the whole response as bytes if the pack is small and has its checksum; else None.
 
     A single write saves more than copying the bytes costs.
     Raises DamagedPack: a file is not there any more, or is damaged.
@@ -55,7 +55,7 @@ def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes |
 
 
 async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before: bytes) -> None:
-    """Writes `before`, the answer's pack in frames as this client reads them, and what ends it.
+    """Streams `before`, the pack in the client's side-band framing, and the closing packet.
 
     Raises:
         DamagedPack: a file is not there any more; nothing was written.
@@ -135,7 +135,7 @@ def _framed_bytes(request: FetchRequest, answer: Answer) -> int:
 
 
 def _read_framed(descriptor: int, size: int, offset: int) -> Bytes:
-    """`size` bytes of the file in frames."""
+    """Reads `size` bytes of a file into side-band frames."""
     count, rest = divmod(size, _PAYLOAD_BYTES)
     if count == _QUICK_FRAMES and _spare:
         buffer = _spare.pop()  # it is still in the processor's cache, and its headers are there

@@ -1,7 +1,6 @@
-"""Brings the files of an answer into the page cache before the event loop sends them.
+"""Loads a pack's files into the page cache before the event loop sends them.
 
-Threads wait for the disk, so that a cold pack does not hold up the loop's other requests. Must not
-know how the bytes are sent.
+Threads wait for the disk, so that a cold pack does not delay the loop's other requests.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Caches small replies to fetches for clients that send identical requests, as a fleet does.
+"""Caches small fetch responses in memory, for many clients that send identical requests.
 
 Such a request is neither parsed nor negotiated, and no file is opened for it: that is most of what
-a small fetch costs. Owns which replies are kept, and their total size. The caller's key must name
-all that the reply depends on, what the client may see included.
+a small fetch costs. The caller's key must cover all that the response depends on, including what
+the client may see.
 """
 
 from __future__ import annotations
@@ -29,5 +29,5 @@ class SmallReplies(BytesCache[Key, SmallReply]):
     """A memory cache of small fetch responses. Only the event loop may use it."""
 
     def put(self, key: Key, reply: SmallReply) -> None:
-        """Keeps a reply, and drops old ones to make room."""
+        """Caches a response, and evicts old ones if the cache is full."""
         self.keep(key, reply, len(key[-1]) + len(reply.data))

@@ -1,1 +1,1 @@
-"""Smart HTTP: what `git clone` and `git push` talk to."""
+"""Serves git's smart HTTP protocol, Git LFS, health checks and metrics over HTTP."""

@@ -1,4 +1,4 @@
-"""The address at which a client of HTTP reaches this cluster."""
+"""Builds the URLs at which an HTTP client reaches this cluster, also through a proxy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _DEFAULT_PORTS = ("80", "443")
 
 
 def base_url(request: web.Request, public_url: str) -> str:
-    """`advertise.public_url`, or else the address that this request was sent to.
+    """Returns `advertise.public_url`, or else the scheme and host that this request was sent to.
 
     The headers of a proxy need no trust, because the answer goes only to their sender. They may
     turn http into https, and never the other way.
@@ -37,5 +37,5 @@ def base_url(request: web.Request, public_url: str) -> str:
 
 
 def clone_url(request: web.Request, public_url: str, path: str) -> str:
-    """Returns the URL at which the sender of a request finds a normalized path."""
+    """Returns the clone URL of the repository at a normalized path, for this request's client."""
     return f"{base_url(request, public_url)}/{quote(path)}.git"

@@ -1,4 +1,4 @@
-"""Reads raw files so that no damaged byte is sent, because curl and wget check nothing.
+"""Verifies blobs and LFS files before a plain download, because curl and wget check nothing.
 
 A file is hashed before its first byte is sent. That check keeps a CRC-32 of each block, and every
 download compares a block with it before sending the block. The checksums describe the content and
@@ -40,7 +40,7 @@ _threads = ThreadPoolExecutor(4, "check")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RawLfsFile:
-    """An open LFS file, not yet checked."""
+    """An open LFS file to download, whose content is not yet verified against its id."""
 
     repository: str  # its path; a check that others shared would tell what they have stored
     layout: GroupLayout
@@ -50,9 +50,11 @@ class RawLfsFile:
 
     @classmethod
     def of(cls, repository: str, file: OpenFile) -> RawLfsFile:
+        """Wraps an open LFS file of the repository at a path."""
         return cls(repository, file.layout, file.oid, file.size, file)
 
     def new_hash(self) -> Hash:
+        """Returns a hash object that gives the file's id once it is fed the content."""
         return hashlib.sha256()
 
     def chunks(self, start: int) -> AsyncGenerator[bytes]:
@@ -60,13 +62,16 @@ class RawLfsFile:
         return self.file.pieces(start)
 
     async def report_damage(self) -> DamagedPack:
-        """Asks the scrub for a repair, and returns the reader's error."""
+        """Reports the file as damaged, so that it is repaired, and returns the error to raise."""
         return damaged_lfs_file(self.layout, self.oid)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RawObject:
-    """A blob or a commit, not yet checked. Its reader must hold `BlobChunks.slot`."""
+    """A blob or commit to download, whose content is not yet verified against its id.
+
+    Its reader must hold `BlobChunks.slot`.
+    """
 
     view: RepositoryView
     oid: bytes
@@ -77,13 +82,16 @@ class RawObject:
 
     @property
     def repository(self) -> str:
+        """The repository's id."""
         return self.view.repository_id
 
     @property
     def layout(self) -> GroupLayout:
+        """The paths of the storage group's files."""
         return self.view.layout
 
     def new_hash(self) -> Hash:
+        """Returns a hash object that gives the object's id once it is fed the content."""
         return self.view.object_format.new_hash(b"%s %d\0" % (self.type_name, self.size))
 
     async def chunks(self, start: int) -> AsyncGenerator[bytes]:
@@ -96,7 +104,7 @@ class RawObject:
                 start = max(0, start - len(chunk))
 
     async def report_damage(self) -> DamagedPack:
-        """Asks the scrub for a repair, and returns the reader's error."""
+        """Reports the pack as damaged, so that it is repaired, and returns the error to raise."""
         pack, offset = await self.states.in_thread(lambda: self.view.packs.located(self.oid))
         return pack.damaged(offset, f"the entry is not object {self.oid.hex()}")
 
@@ -154,21 +162,24 @@ class _Check:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Checked:
-    """A part of a checked file, with the charset of the whole file's start."""
+    """The requested bytes of a verified file, and the charset detected at the file's start."""
 
     charset: str | None
     pieces: AsyncGenerator[bytes]  # raises DamagedPack in place of a damaged piece
 
 
 class CheckedFiles:
-    """Checks raw files, and remembers the checksums of their blocks. Lives in the event loop."""
+    """Verifies files against their ids before a download, and caches checksums of their blocks.
+
+    Lives in the event loop.
+    """
 
     def __init__(self, memory: MemoryCaches) -> None:
         self._checks: BytesCache[Hashable, _Check] = BytesCache(memory.limit(_KEPT_BYTES))
         memory.on_erasure(self._checks.clear)
 
     async def read(self, file: RawFile, part: range) -> Checked:
-        """Returns a part of a file once the whole file has matched its id.
+        """Verifies the whole file against its id, and then returns the requested byte range.
 
         Raises as `file.chunks` does.
         """
@@ -198,7 +209,7 @@ class CheckedFiles:
 
 
 async def unchecked_charset(file: RawFile) -> str | None:
-    """Returns the charset of a file's start, for an answer without a body."""
+    """Detects a file's charset without verifying the file, for a response without a body."""
     async with contextlib.aclosing(_blocks(file, 0)) as blocks:
         start = await anext(blocks, b"")
     return charset_of(start, is_whole=len(start) == file.size)

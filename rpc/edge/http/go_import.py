@@ -1,8 +1,7 @@
-"""`go get HOST/team/lib`: which repository an import path is in (go help importpath, "Remote import
-paths").
+"""Tells `go get HOST/team/lib` which repository holds an import path.
 
-Owns the answer's form. A caller that may not read gets the same answer whether a repository is
-there or not.
+See "Remote import paths" in `go help importpath`. A caller that may not read gets the same response
+whether or not a repository exists.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class GoImports:
         self._reads = reads
 
     async def page(self, request: web.Request) -> web.Response:
-        """The page that names the repository's root and where it is cloned from."""
+        """Returns the HTML page whose meta tag names the repository's import path and clone URL."""
         parts = request.path.strip("/").removesuffix(".git").split("/")
         root = await self._longest_repository(request, parts) or "/".join(parts[:_PARTS])
         url = f"{base_url(request, self._public_url)}/{root}"

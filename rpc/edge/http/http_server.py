@@ -1,7 +1,6 @@
-"""The HTTP servers of an edge: git for clients, and /metrics on a port of its own.
+"""Builds, starts and stops the edge's HTTP servers: one for git clients, and one for /metrics.
 
-Owns starting and stopping them, the log line and the last resort of every request. Must not know
-git's protocol.
+Its middleware logs each git request, and turns an unhandled error into a response.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ _CONNECTIONS = web.AppKey("connections", _Connections)
 
 
 def note_running(request: web.Request) -> None:
-    """Marks a request's connection as busy until the answer is written."""
+    """Marks a request's connection as busy, so that a drain or shutdown leaves it open."""
     task, busy = asyncio.current_task(), request.app[_CONNECTIONS].busy
     assert task is not None
     if task not in busy:
@@ -177,10 +176,10 @@ def _level(request: web.Request, status: str) -> int:
 def _session_end(
     limits: StorageLimits, shedding: asyncio.Event, commands: dict[web.RequestHandler, int]
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
-    """Closes a connection after the answer to its last request, or when the client reads nothing
-    for the request idle timeout.
+    """Returns a hook that closes a connection after its last allowed request, or when the client
+    reads nothing for the request idle timeout.
 
-    The kernel sees to the latter (tcp(7), TCP_USER_TIMEOUT): it alone knows whether a slow client
+    The kernel does the latter (tcp(7), TCP_USER_TIMEOUT): it alone knows whether a slow client
     takes a little, and it still does when the answer has left this process.
     """
     idle_ms = min(math.ceil(limits.request_idle_s * 1000), _C_INT_MAX)

@@ -1,6 +1,6 @@
-"""What all requests below `PATH.git/info/lfs/` share: admission, JSON, and the form of errors.
+"""Handles what all Git LFS requests over HTTP share: authorization, JSON bodies and errors.
 
-The protocol is that of git-lfs's docs/api. Must not know files or locks.
+The requests go to `PATH.git/info/lfs/`, and follow git-lfs's docs/api.
 """
 
 from __future__ import annotations
@@ -143,14 +143,14 @@ class LfsEndpoint:
         return await self.logins.for_git(header, asked, client)
 
     def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
-        """A request's body, which must arrive at the pace of a push."""
+        """Returns a request's body as a stream, with the timeout and minimum rate of a push."""
         body = Body(request)
         incoming = Incoming(body, self.limits.request_idle_s, on_bytes, body.buffered)
         incoming.expect(self.limits.request_bytes_per_s_min)
         return incoming
 
     async def json_of[T](self, request: web.Request, kind: type[T]) -> T:
-        """The request's body as a struct of msgspec. Raises InvalidArgument, LimitExceeded."""
+        """Decodes the request's JSON body as `kind`. Raises InvalidArgument, LimitExceeded."""
         incoming = self.incoming(request, lambda _count: None)
         body = await incoming.read_all(_JSON_BYTES_MAX, "the size of an LFS request")
         try:
@@ -192,7 +192,7 @@ async def _with_keepalives(
 
 
 def answer(body: object, status: int = 200) -> web.Response:
-    """An answer in JSON, of anything that msgspec encodes."""
+    """Returns a JSON response with Git LFS's content type. `body` is encoded by msgspec."""
     encoded = msgspec.json.encode(body)
     return web.Response(body=encoded, status=status, content_type=LFS_TYPE, headers=NO_CACHE)
 

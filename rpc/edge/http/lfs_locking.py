@@ -1,4 +1,4 @@
-"""The locking API of Git LFS, as its docs/api/locking.md describes it. Must not know the log."""
+"""Serves the locking API of Git LFS (docs/api/locking.md of git-lfs)."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ class LfsLocking:
     locks: LfsLocks
 
     def routes(self) -> list[web.RouteDef]:
+        """Returns the routes for creating, listing, verifying and releasing locks."""
         return [
             self.endpoint.route("POST", "locks", self._lock),
             self.endpoint.route("GET", "locks", self._list),

@@ -1,7 +1,7 @@
-"""git-lfs's batch API and its basic transfers (docs/api/batch.md and basic-transfers.md there).
+"""Serves Git LFS batch requests, uploads and downloads over HTTP.
 
-No answer has a `verify` action: an upload is checked and on a majority when it is answered. Must
-not know how files are stored.
+See docs/api/batch.md and basic-transfers.md of git-lfs. No response has a `verify` action, because
+an upload is acknowledged only after it is verified and stored on a majority.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class LfsTransfers:
         ]
 
     async def batch(self, request: web.Request) -> web.Response:
-        """POST objects/batch: a link for each file that must be transferred."""
+        """Serves POST objects/batch: returns a link for each file that must be transferred."""
         batch = await self.endpoint.json_of(request, _Batch)
         try:
             objects = await self._retried(request, batch)

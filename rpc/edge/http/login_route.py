@@ -29,7 +29,7 @@ _RELOAD_S = 1.0
 
 
 class _PublishedCa:
-    """The result of `_cluster_ca`, which stays as it was while the files hang."""
+    """Caches the result of `_cluster_ca`, and keeps the last one while reading the files hangs."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -54,7 +54,10 @@ class _PublishedCa:
 
 
 def login_route(auditor: Auditor, directory: Directory, config: NodeConfig) -> web.RouteDef:
-    """Returns the route. It answers from this node's memory, and never asks the leader."""
+    """Returns the route that tells `quorepo login` the cluster's addresses and sign-on providers.
+
+    It answers from this node's memory, and never asks the leader.
+    """
     ca = _PublishedCa(config)
 
     async def describe(request: web.Request) -> web.Response:

@@ -1,4 +1,4 @@
-"""The headers that keep an answer out of every cache, as git's own server sends them."""
+"""The HTTP headers that forbid caching a response, as git's own server sends them."""
 
 # http-backend.c, hdr_nocache().
 NO_CACHE = {

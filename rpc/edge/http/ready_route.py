@@ -1,4 +1,4 @@
-"""/readyz, which the git port and the metrics port serve."""
+"""Serves /readyz, the readiness check for load balancers, on the git port and the metrics port."""
 
 from __future__ import annotations
 

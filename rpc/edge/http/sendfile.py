@@ -1,4 +1,4 @@
-"""Sends a part of a file as the body of an answer, without copying it where the kernel can.
+"""Sends a byte range of a file as an HTTP body, with sendfile(2) where the connection allows it.
 
 uvloop has no `sendfile`, so the bytes go to a second descriptor of the connection. For an LFS file
 a thread writes them, which may wait for the disk. Packs were read ahead, and the event loop writes
@@ -62,7 +62,7 @@ async def send_cached(
     header: bytes = b"",
     payload_bytes: int = 256 * 1024,
 ) -> None:
-    """Sends a part that is in the page cache, with `header` before each `payload_bytes`.
+    """Sends a file range that is in the page cache, with `header` before each `payload_bytes`.
 
     The response is prepared, and has a length. A cancel cuts no frame, because the transport gets
     the rest of a frame that the socket did not take whole.

@@ -1,11 +1,9 @@
-"""git's smart HTTP protocol on aiohttp: routes, headers, and the bridge to `Incoming` and `Reply`.
+"""Serves git's smart HTTP protocol, and adapts aiohttp's requests to `Incoming` and `Reply`.
 
-Owns what git expects of HTTP (Documentation/gitprotocol-http.txt and http-backend.c). Must not know
-how a push or a fetch is done.
+It follows git's Documentation/gitprotocol-http.txt and http-backend.c.
 
-Status codes matter: before a POST was answered git shows the text of a 4xx or 5xx answer to a GET;
-the text of a failed POST it hides. So a POST is answered with 200 and a report wherever that is
-possible.
+Status codes matter: git shows the text of a 4xx or 5xx response to its first GET, but hides the
+text of a failed POST. So a POST gets 200 and an error in git's protocol wherever possible.
 """
 
 from __future__ import annotations
@@ -87,11 +85,11 @@ REALM = 'Basic realm="quorepo"'
 
 
 class Pages(Protocol):
-    """The web pages, which share the port with git."""
+    """The interface of the web UI, which shares its port with git."""
 
     @property
     def pattern(self) -> str:
-        """The route of the URLs that git's routes must not catch."""
+        """The route pattern of the web UI's URLs, which is matched before git's routes."""
 
     async def serve(self, request: web.Request) -> web.StreamResponse | None:
         """Serves a web page. Returns None if the request names no page."""
@@ -135,7 +133,7 @@ class SmartHttp:
         self._conversations: WeakKeyDictionary[object, Conversation] = WeakKeyDictionary()
 
     def routes(self, others: list[web.RouteDef]) -> list[web.RouteDef]:
-        """git's routes, then `others`; the last route catches the rest."""
+        """Returns the routes of health checks, pages and git, then `others`, then a catch-all."""
         return [
             web.get("/healthz", self.health),
             web.options("/healthz", self.health),
@@ -156,7 +154,7 @@ class SmartHttp:
         ]
 
     async def health(self, _request: web.Request) -> web.Response:
-        """Says that this process and its supervisor run. Liveness probes go by it."""
+        """Serves /healthz, the liveness probe: 200 unless the node's supervisor hangs."""
         if is_supervisor_hung():
             return web.Response(status=503, text="the supervisor hangs; restart this node\n")
         return web.Response(text="ok\n")
@@ -221,7 +219,10 @@ class SmartHttp:
         return web.Response(body=advertised.body, headers=headers)
 
     async def bundle(self, request: web.Request) -> web.StreamResponse:
-        """GET bundles/<digest>.bundle, whole or one range. The signed URL is the credential."""
+        """Serves GET bundles/<digest>.bundle, whole or one range.
+
+        The signed URL is the credential.
+        """
         path = normalize_path(request.match_info["path"])
         name, response = request.match_info["name"], web.StreamResponse(headers=NO_CACHE)
         try:
@@ -266,11 +267,11 @@ class SmartHttp:
                     await send_cached(request, piece, sent)
 
     async def fetch(self, request: web.Request) -> web.StreamResponse:
-        """POST git-upload-pack."""
+        """Serves POST git-upload-pack, one request of a fetch or clone."""
         return await self._serve(request, UPLOAD_PACK, self._fetch)
 
     async def push(self, request: web.Request) -> web.StreamResponse:
-        """POST git-receive-pack."""
+        """Serves POST git-receive-pack, a push."""
         return await self._serve(request, RECEIVE_PACK, self._push)
 
     async def _fetch(
@@ -422,7 +423,7 @@ class SmartHttp:
 def _record(
     request: web.Request, service: str, *, is_read: bool = False
 ) -> Iterator[Change | None]:
-    """The record of a push request; None for a fetch."""
+    """Yields the `Change` that logs and audits a push request; None for a fetch."""
     if service != RECEIVE_PACK:
         yield None
         return
@@ -458,8 +459,11 @@ class HttpReply(FileReply):
         self.has_only_keepalives = False
 
     async def keep_alive(self) -> None:
-        """Sends an empty block of gzip, which the client's HTTP library drops. A list of refs has
-        no keepalive of its own. Does nothing if the answer cannot be gzip, or cannot begin yet."""
+        """Sends an empty gzip block as a keepalive, which the client's HTTP library discards.
+
+        git's protocol has no keepalive within a list of refs. Does nothing if the response cannot
+        be gzip, or cannot begin yet.
+        """
         request = self.request
         with contextlib.suppress(ConnectionError):  # aiohttp cancels the request
             if not self._response.prepared and _takes_keepalives(request):
@@ -471,7 +475,7 @@ class HttpReply(FileReply):
                 await self._response.write(self._gzip.flush(zlib.Z_SYNC_FLUSH) + _EMPTY_BLOCK)
 
     async def refuse(self, error: QuorepoError, preamble: bytes) -> None:
-        """Ends keepalives with an error that git shows, and closes the connection."""
+        """Sends an error in git's protocol after keepalives, and closes the connection."""
         await self.write(preamble + refusal(str(error)))
         await (await self.finish()).write_eof()
         self.request.protocol.force_close()
@@ -498,8 +502,10 @@ class HttpReply(FileReply):
         return transport is not None and not transport.get_write_buffer_size()
 
     async def write_last(self, data: Bytes) -> None:
-        """Sends the last bytes. A small write leaves in one piece, with its length if it is the
-        whole answer."""
+        """Sends the body's last bytes.
+
+        A small write leaves in one piece, with its length if it is the whole answer.
+        """
         if len(data) > _LAST_BYTES_MAX or self._gzip is not None:
             await self.write(data)
             return
@@ -515,7 +521,7 @@ class HttpReply(FileReply):
         return self._left > 0 and not self.request.secure
 
     async def write_file(self, part: FilePart, header: bytes, payload_bytes: int) -> None:
-        """Sends frames of a file without copying it. Comes after a `write`."""
+        """Sends a file range in side-band frames, with sendfile. Comes after a `write`."""
         await send_cached(self.request, part, self._count, header, payload_bytes)
 
     def _count(self, size_bytes: int) -> None:
@@ -524,16 +530,16 @@ class HttpReply(FileReply):
         count_sent(size_bytes)
 
     def close_after(self) -> None:
-        """Closes the connection after this answer, because the request was not read to its end."""
+        """Closes the connection after this response, because request bytes are left unread."""
         self._response.force_close()
 
     def abort(self) -> None:
-        """Cuts the answer off, so that it is not mistaken for a complete one."""
+        """Aborts the connection, so that the client cannot take the response for complete."""
         if self.request.transport is not None:
             self.request.transport.abort()
 
     async def finish(self) -> web.StreamResponse:
-        """Ends the answer, and returns the handler's response; empty if nothing was written."""
+        """Ends the body, which may be empty, and returns the response for aiohttp."""
         gzip, self._gzip = self._gzip, None
         await self.write(b"" if gzip is None else gzip.flush())
         if self._left > 0:  # it ended early: only the end of the connection tells the client so
@@ -542,7 +548,7 @@ class HttpReply(FileReply):
 
 
 def error_response(error: QuorepoError) -> web.Response:
-    """Converts an error to a text response that git shows, for use before the answer has begun."""
+    """Converts an error to a text response that git shows, for use before the body has begun."""
     headers = {}
     if error.http_status == 401:
         headers["WWW-Authenticate"] = REALM

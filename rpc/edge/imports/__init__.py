@@ -1,1 +1,1 @@
-"""Repositories imported from other git servers: one process per import, reported as operations."""
+"""Imports repositories from other git servers, and has the git client that mirrors use too."""

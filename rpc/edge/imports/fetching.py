@@ -1,6 +1,6 @@
-"""Starts the child process of an import, reads its reports and stops it.
+"""Runs the child process that contacts another git server for an import or a mirror.
 
-Owns how long it may take and what its end means. Must not know repositories or gRPC.
+It sends the process its requests, limits its time, and converts its failures into our errors.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class SourceFailed(Rejected):
 
     @classmethod
     def transient(cls, message: str, next_step: str = _TRY_LATER) -> SourceFailed:
-        """Returns the error for a cause that may pass, such as an outage."""
+        """Returns an error marked as transient, for a cause such as an outage."""
         error = cls(message, next_step=next_step)
         error.is_transient = True
         return error
@@ -104,7 +104,7 @@ class SourceNotAllowed(Rejected):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Source:
-    """Where an import comes from; `repr` never shows the authorization."""
+    """The URL and credential of another git server's repository. `repr` hides the credential."""
 
     url: str
     authorization: str = dataclasses.field(default="", repr=False)
@@ -115,8 +115,10 @@ class Source:
         return urlsplit(self.url).hostname or ""
 
     def check(self, config: ImportsSection) -> None:
-        """Raises InvalidArgument or SourceNotAllowed for faults that show without a network
-        request."""
+        """Validates the URL and the credential, without a network request.
+
+        Raises InvalidArgument or SourceNotAllowed.
+        """
         check_url(self.url, "put them into `authorization` (--authorization-file)")
         if urlsplit(self.url).scheme == "http" and not config.allow_http:
             raise SourceNotAllowed(
@@ -131,7 +133,7 @@ class Source:
 
 
 def check_url(url: str, instead_of_password: str) -> None:
-    """Raises InvalidArgument unless this is an HTTP(S) URL without a place for a secret."""
+    """Raises InvalidArgument unless this is an HTTP(S) URL without user, password or query."""
     if len(url) > _URL_CHARACTERS_MAX or not url.isascii():
         raise InvalidArgument(f"url must be at most {_URL_CHARACTERS_MAX} ASCII characters")
     try:
@@ -180,8 +182,10 @@ async def fetch_chosen(
     pack: Path = Path(os.devnull),
     on_progress: Callable[[int, int], None] = lambda _bytes, _objects: None,
 ) -> Fetched:
-    """Lists the refs that begin with one of `starts`. The file `pack` gets the objects that the
-    refs `names` need beyond the history of `haves`."""
+    """Lists a source's refs with the prefixes `starts`, and fetches the refs `names`.
+
+    The file `pack` gets the objects that those refs need beyond the history of `haves`.
+    """
     request = FetchChosen(pack, refs_max, list(starts), list(names), list(haves))
     return await ask(request, on_progress)
 
@@ -223,11 +227,11 @@ class SpareProcesses:
         return None
 
     def keep(self, spare: _Process) -> None:
-        """Takes over a process that is idle."""
+        """Returns an idle process to the pool."""
         self._idle.append((time.monotonic(), spare))
 
     async def end_idle(self, idle_s: float) -> None:
-        """Ends the processes that have been idle for `idle_s`. The owner calls it now and then."""
+        """Kills the processes that have been idle for `idle_s`. The owner calls it now and then."""
         while self._idle and self._idle[0][0] <= time.monotonic() - idle_s:
             await self._idle.popleft()[1].end()
 
@@ -240,9 +244,10 @@ async def source_process(
     outcome: str = "",
     spares: SpareProcesses | None = None,
 ) -> AsyncIterator[Ask]:
-    """Runs `source.py` for the block, which may take `imports.timeout_s`. Raises as `fetch`.
+    """Yields a function that sends requests to a child process (`source.py`) for one source.
 
-    `outcome` ends the messages about the source's failures.
+    The block may take `imports.timeout_s`. `outcome` is appended to the messages about the source's
+    failures. Raises as `fetch`.
     """
     running = (spares and spares.take()) or await _Process.start()
     running.said.clear()
@@ -280,7 +285,7 @@ async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None
 
 
 def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
-    """Returns the source and the limits in the form that requests to it take."""
+    """Combines a source and the `[imports]` limits into the settings of a request to it."""
     return Terms(
         url=source.url,
         authorization=source.authorization,
@@ -336,7 +341,7 @@ async def _converse[T](
 
 
 def no_progress(_received: int, _objects: int) -> None:
-    """Discards progress, which nobody watches for a mirror."""
+    """Ignores a progress report; the callback for callers that show no progress."""
 
 
 def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:

@@ -1,4 +1,4 @@
-"""Finds the refs that an import leaves behind, such as reviews, and words the warning about them.
+"""Builds the warning about the refs that an import skips, such as those of code reviews.
 
 A review server can have millions of them, so the search is bounded, and never fails the import.
 """

@@ -1,8 +1,8 @@
-"""Starts, reports and cancels background imports. Each ends in one transaction or changes nothing.
+"""Starts, reports and cancels background imports. Each creates a repository or changes nothing.
 
-Owns what a name of an operation means: the node that runs it, its start and the request. While the
-node runs it knows the operation; afterwards, and on every other node, what the log keeps of the
-request still says whether it was done. Must not know gRPC.
+An operation's name consists of the node that runs it, an id of that node's start, and the request
+id. The node tracks the operation in memory. After a restart, and on every other node, the request's
+result in the log still says whether it succeeded.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Operation:
         return counts
 
     def stop(self, reason: QuorepoError | None = None) -> None:
-        """Cancels the import unless it is over or proposed already."""
+        """Cancels the import, unless it has ended or its Raft entry is already proposed."""
         if self.task is not None and not self.over and not self.proposed:
             self.error = reason
             self.task.cancel()
@@ -143,7 +143,7 @@ class Imports:
         self.running = 0
 
     async def close(self) -> None:
-        """Ends what runs; what was proposed already may still be done."""
+        """Cancels all running imports. One whose Raft entry is proposed may still succeed."""
         tasks = [o.task for o in self._operations.values() if o.task is not None]
         for task in tasks:
             task.cancel()
@@ -151,7 +151,7 @@ class Imports:
             await asyncio.wait(tasks)
 
     async def start(self, path: str, source: Source, origin: Origin, lfs: LfsMode) -> Operation:
-        """Begins an import, or gives the operation that this same request began.
+        """Starts an import, or for a retry returns the operation that the first request started.
 
         Args:
             path: normalized.
@@ -212,11 +212,14 @@ class Imports:
             operation.task.add_done_callback(lambda _task: record.end())
 
     def node_of(self, name: str) -> str:
-        """The node that runs, or ran, the operation. Raises InvalidArgument: no such name."""
+        """Returns the node's name from an operation's name.
+
+        Raises InvalidArgument: no such name.
+        """
         return _parts(name)[0]
 
     async def get(self, name: str, identity: Identity, why: str = "") -> Operation:
-        """An operation by name, as this node knows it.
+        """Returns an operation by name, from this node's memory or from its result in the log.
 
         Args:
             why: for another node's operation, why that node did not answer; it goes into the
@@ -257,14 +260,14 @@ class Imports:
         return [o for o in self._operations.values() if not o.over]
 
     async def cancel(self, name: str, identity: Identity, why: str = "") -> Operation:
-        """Stops an operation unless it is over or proposed already, and gives what became of it."""
+        """Cancels an import as `Operation.stop` does, waits for its end, and returns it."""
         operation = await self.get(name, identity, why)
         operation.stop()
         await self.wait(operation, None)
         return operation
 
     async def wait(self, operation: Operation, timeout_s: float | None) -> None:
-        """Returns when the operation is over, or after `timeout_s`."""
+        """Waits until the operation has ended, at most for `timeout_s`."""
         if operation.task is not None and not operation.over:
             await asyncio.wait({operation.task}, timeout=timeout_s)
 

@@ -61,7 +61,9 @@ class SeparateForks:
         origin: Origin,
         expiry: log_pb2.End | None,
     ) -> log_pb2.RepositoryResult:
-        """Creates a separate fork; the result is like a shared fork's. Must not be cancelled.
+        """Creates a fork with its own packs, of the source's refs that match `patterns`.
+
+        Must not be cancelled.
 
         Raises: NotFound if no ref matches, and what `NewRepositories.make` raises.
         """

@@ -1,10 +1,9 @@
-"""The process of one import: fetches refs and a pack, or LFS files, from a git server.
+"""The child process that talks to another git server: it fetches or pushes packs and LFS files.
 
     python -m quorepo.rpc.edge.imports.source <process id of the parent> <log level>
 
-Owns what is asked of the server and every bound of that; source_messages.py has the requests and
-reports. What the server sends is not trusted: the memory of this process is bounded, and the pack
-is verified elsewhere, as that of a push. Must not know repositories of ours.
+source_messages.py has its requests and reports. What the server sends is not trusted: the memory of
+this process is limited, and the pack is verified elsewhere, like that of a push.
 """
 
 from __future__ import annotations
@@ -79,7 +78,10 @@ class _PackFile:
 
 
 def main() -> int:
-    """Serves requests; returns the exit code. Standard output carries frames only."""
+    """Serves the parent's requests until its pipe closes, and returns the exit code.
+
+    Standard output carries frames only.
+    """
     die_with_parent(int(sys.argv[1]))
     start_profiler_thread("import")
     configure_logging("import", level=cast(LogLevel, sys.argv[2]))

@@ -64,7 +64,7 @@ class Remote:
 
 
 class SourceClient:
-    """Asks one repository with one credential.
+    """A smart HTTP client for one remote repository and one credential.
 
     Its methods raise what `convert` makes of a Failed. A `tally` counts and limits all answers.
     """
@@ -84,7 +84,7 @@ class SourceClient:
         self.cancelled = threading.Event()
 
     def discover(self) -> Remote:
-        """Gets the capabilities, which proves that the credential may use the repository."""
+        """Gets the capabilities from info/refs, which also proves that the credential is valid."""
         home, query = self._terms.url.rstrip("/"), f"/info/refs?service={self._service}"
         with self.translated():
             url, response = self._open_git(home + query, {}, is_v2=self._service == _UPLOAD_PACK)
@@ -135,7 +135,10 @@ class SourceClient:
                 return names_in(self._packets(response, _LISTING_BYTES_MAX))
 
     def refs(self, remote: Remote, prefixes: Collection[bytes]) -> RefsView:
-        """Returns a listing that is safe to pass on. HEAD's branch is among its refs."""
+        """Lists the remote's refs, without names that are unsafe to send to our clients.
+
+        HEAD's branch is among its refs.
+        """
         head, values = self.listing(remote, prefixes)
         if head and b"HEAD" in values:
             values.setdefault(head, values.pop(b"HEAD"))
@@ -151,7 +154,10 @@ class SourceClient:
         write: Callable[[bytes], object],
         options: Iterable[bytes] = _PACK_OPTIONS,
     ) -> None:
-        """Passes a pack to `write`. Raises NotFound if the server refuses a want."""
+        """Fetches a pack, and passes its bytes to `write`.
+
+        Raises NotFound if the server refuses a want.
+        """
         has_pack, rest = False, [*_named(b"have", haves), b"done"]
         packets = self.exchange(remote, options, _named(b"want", wants), rest)
         with self.translated(), contextlib.closing(packets):
@@ -199,7 +205,7 @@ class SourceClient:
     def exchange(
         self, remote: Remote, options: Iterable[bytes], wants: list[bytes], haves: list[bytes]
     ) -> Generator[bytes]:
-        """Sends the two sections of a fetch in the server's protocol, and yields the answer."""
+        """Sends an upload-pack request in the server's protocol, and yields the reply's packets."""
         if remote.is_v2:
             body = _command(remote, b"fetch", [*options, *wants, *haves])
         else:
@@ -231,7 +237,10 @@ class SourceClient:
     def post(
         self, url: str, body: bytes | Iterator[bytes], size: int, *, is_v2: bool = False
     ) -> urllib3.BaseHTTPResponse:
-        """Sends a request to a repository's service. Use the answer within `translated`."""
+        """POSTs a body to the repository's upload-pack or receive-pack service.
+
+        Use the answer within `translated`.
+        """
         headers = {"Content-Type": f"{self._type}request", "Accept": f"{self._type}result"}
         headers["Content-Length"] = str(size)
         return self._open_git(f"{url}/{self._service}", headers, body, is_v2=is_v2)[1]
@@ -345,7 +354,7 @@ class SourceClient:
 
     @contextlib.contextmanager
     def translated(self) -> Iterator[None]:
-        """Converts the block's network and parsing errors."""
+        """Turns the block's network and parsing errors into Failed, and applies `convert`."""
         try:
             yield
         except Failed as error:

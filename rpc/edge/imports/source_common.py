@@ -1,4 +1,4 @@
-"""What the process of an import uses for git and LFS alike: connections, failures, retries."""
+"""Provides HTTP connections, errors and retries for git and LFS requests to other servers."""
 
 from __future__ import annotations
 
@@ -92,7 +92,10 @@ class Retries:
 
     @classmethod
     def of(cls, terms: Terms, *, is_mirror: bool, is_lfs: bool = False) -> Retries:
-        """Returns a request's policy. Mirrors give up early: readers wait, and a run follows."""
+        """Returns the retry policy of an import or a mirror.
+
+        Mirrors give up early, because readers may be waiting, and another run follows.
+        """
         if is_mirror:
             return cls(_RETRIES, terms.first_retry_s, _MIRROR_PAUSE_S_MAX)
         if is_lfs:
@@ -133,7 +136,7 @@ def _pause_s(response: urllib3.BaseHTTPResponse) -> float:
 
 
 class Tally:
-    """Counts the bytes that an import receives, and reports them to the parent now and then."""
+    """Counts and limits the bytes that an import receives, and reports progress to the parent."""
 
     def __init__(self, bytes_max: int, send: Callable[[ProgressReport], None]) -> None:
         self._bytes_max = bytes_max
@@ -145,7 +148,7 @@ class Tally:
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:
-        """Counts the bytes of a block that fails as progress, but not against the limit."""
+        """Wraps one download attempt: if it fails, its bytes do not count against the limit."""
         before = self.received
         try:
             yield
@@ -168,7 +171,7 @@ class Tally:
 
 
 def connections(terms: Terms) -> urllib3.PoolManager:
-    """Connections under the rules of `[imports]`."""
+    """Returns a connection pool that enforces the address and TLS settings of `[imports]`."""
     return pool_manager(
         allow_http=terms.allow_http,
         allow_private=terms.allow_private,
@@ -258,7 +261,7 @@ def _explanation(response: urllib3.BaseHTTPResponse) -> bytes:
 
 
 def in_one_line(terms: Terms, text: bytes) -> str:
-    """The other server's own words, as one short line."""
+    """Turns a remote server's message into one short printable line, without the credential."""
     said = without_credential(terms, text.decode(errors="replace"))
     line = " ".join(re.sub(r"(?m)^error:", "", said).split())
     if len(line) > _CHARACTERS_SHOWN:
@@ -287,7 +290,7 @@ def without_credential(terms: Terms, text: str) -> str:
 
 
 def report(terms: Terms, error: Failed) -> FailureReport:
-    """Returns the message that describes a failure, without the credential."""
+    """Converts a Failed into the report for the parent process, without the credential."""
     return FailureReport(
         kind=error.kind,
         message=valid_text(without_credential(terms, str(error))),
@@ -300,5 +303,5 @@ def report(terms: Terms, error: Failed) -> FailureReport:
 
 
 def short(error: BaseException) -> str:
-    """An error in one line."""
+    """Formats an exception's type and message as one line of at most 300 characters."""
     return " ".join(f"{type(error).__name__}: {error}".split())[:300]

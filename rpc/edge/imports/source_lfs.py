@@ -1,4 +1,4 @@
-"""Moves one batch of LFS files, in the process of an import (git-lfs's docs/api/batch.md).
+"""Downloads or uploads a batch of LFS files at another server (git-lfs's docs/api/batch.md).
 
 It asks only the LFS API below the source's own URL. The links in the answer may lead anywhere, so
 they pass the same address checks, and the import's credential stays with the source's origin. A
@@ -419,7 +419,7 @@ class _Batch:
 
 
 def downloads_for_reader(terms: Terms, found: Iterable[_Object]) -> dict[bytes, dict[str, object]]:
-    """Returns the download actions to pass on to a cache's reader, by file id.
+    """Returns the forge's LFS download links and headers by file id, for a cache's client.
 
     Raises Failed if the server reports an outage for a file.
     """
@@ -469,12 +469,12 @@ def batch_url(url: str) -> str:
 
 
 def objects_of(response: urllib3.BaseHTTPResponse) -> dict[str, _Object]:
-    """Reads the answer to a batch, by file id. Raises MsgspecError."""
+    """Parses an LFS batch response into its entries by file id. Raises MsgspecError."""
     answer = msgspec.json.decode(response.read(_ANSWER_BYTES_MAX), type=_Answer)
     return {one.oid: one for one in answer.objects}
 
 
 def origin_of(url: str) -> tuple[str | None, str | None, int]:
-    """Returns a URL's origin, using the parser that also decides where the connection goes."""
+    """Returns a URL's scheme, host and port, as urllib3 parses them when it connects."""
     parts = parse_url(url)
     return parts.scheme, parts.host, parts.port or (443 if parts.scheme == "https" else 80)

@@ -37,10 +37,16 @@ class Terms:
 
 
 class SourceRequest[T](Struct, tag=True, forbid_unknown_fields=True):
-    """The base class of requests to the process. The type parameter is the type of the result."""
+    """The base class of requests to the child process.
+
+    The type parameter is the type of the result.
+    """
 
     def decode_result(self, body: Raw) -> T:
-        """Decodes a result of this kind of request. Raises msgspec.DecodeError."""
+        """Decodes the child process's result into this request's result type.
+
+        Raises msgspec.DecodeError.
+        """
         kind: type = type(self)
         result: T = decode(body, result_type(kind))
         return result
@@ -89,7 +95,7 @@ class ListForPush(SourceRequest[PushListing]):
 
 
 class PushVerdicts(Struct):
-    """A remote's answer to a push."""
+    """A remote's report on a push: which ref updates it refused, and why."""
 
     refused: list[str]  # a reason for each command; empty means success
     said: str  # the remote's other messages, in one line
@@ -152,20 +158,20 @@ FailureKind = Literal[
 
 
 class ProgressReport(Struct, tag=True):
-    """The process's message about how far the running request is."""
+    """The child process's report of the bytes that its request has received so far."""
 
     received: int  # bytes so far
     objects: int  # in the whole pack; 0: not known yet
 
 
 class ResultReport(Struct, tag=True):
-    """The process's message with the result of its request."""
+    """The child process's report that its request succeeded, with the encoded result."""
 
     result: Raw
 
 
 class FailureReport(Struct, tag=True):
-    """The process's message that its request failed.
+    """The child process's report that its request failed.
 
     `limit` names the exceeded limit, if any. `fetching.SourceFailed` explains the fields after it.
     """

@@ -1,6 +1,6 @@
-"""Speaks to another server's receive-pack, in the process of an import (gitprotocol-pack(5)).
+"""Pushes to another server's receive-pack, for a push mirror (gitprotocol-pack(5)).
 
-Owns the two requests of a push and the bounds of their answers. Must not know which refs to send.
+It runs in the child process of `source.py`. The caller chooses the refs and builds the pack.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def list_for_push(terms: Terms) -> PushListing:
 
 
 def send_push(terms: Terms, push: SendPush) -> PushVerdicts:
-    """Sends a push, and returns the remote's verdict on each ref. Raises Failed.
+    """Sends a push, and returns the remote's status for each ref. Raises Failed.
 
     A push whose answer is lost may have been applied, so a new listing says what is left to send.
     The remote compares the old values again, so the retry overwrites no work of others.

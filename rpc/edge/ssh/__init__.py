@@ -1,1 +1,1 @@
-"""git over SSH."""
+"""Serves git and git-lfs over SSH."""

@@ -1,4 +1,4 @@
-"""The ciphers, MACs and key exchanges that the SSH server offers.
+"""Chooses the ciphers, MACs and key exchanges that the SSH server offers.
 
 The client chooses among them, so the server avoids a slow one only by not offering it. A client
 may depend on any of them, so the defaults are tied to the cluster's founding, as its host keys are.
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 class Algorithms(NamedTuple):
-    """The names of SSH algorithms, by the key of `[ssh]` that lists them."""
+    """Lists of SSH algorithm names, with one field for each such key of the `[ssh]` section."""
 
     ciphers: list[str]
     macs: list[str]

@@ -1,4 +1,4 @@
-"""Runs the command of an SSH session, and logs its outcome. Must not know the SSH library."""
+"""Runs the command of an SSH session, and logs its outcome."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FAILED = 128  # as git's own commands end
 
 
 class Session(NamedTuple):
-    """What a client that has logged in asks for."""
+    """The command that an authenticated SSH client has sent, with its key and address."""
 
     key: bytes  # the public key whose signature was checked
     command: str

@@ -1,4 +1,4 @@
-"""The files of the SSH server: its host keys and the users' keys.
+"""Loads or derives the SSH server's host keys, and loads the users' public keys.
 
 All nodes share their host keys, so a client that reaches another node sees the same host.
 """

@@ -30,12 +30,15 @@ _UNUSABLE = (ConfigError, OSError, ValueError, UnsupportedAlgorithm)  # the load
 
 
 def is_marked(tls: TlsSection) -> bool:
-    """Returns whether the CA has the mark; without its key, False. Raises OSError."""
+    """Returns whether the cluster's CA is marked for the SSH defaults of 0.9.0 and later.
+
+    Returns False on a node without the CA's key. Raises OSError.
+    """
     return _is_in_key_file(tls) or _is_recorded(tls)
 
 
 def record_mark(tls: TlsSection) -> None:
-    """Writes the node's note if only the file of the CA's key has the mark."""
+    """Saves the CA's SSH-defaults mark in a separate file, if only the CA's key file has it."""
     with contextlib.suppress(*_UNUSABLE):
         if _is_in_key_file(tls) and not _is_recorded(tls):
             note = _note(_authority(tls))
@@ -46,7 +49,7 @@ def record_mark(tls: TlsSection) -> None:
 
 
 def lost_mark_warning(config: NodeConfig) -> str:
-    """Returns a warning if a node that serves SSH has a CA key whose file has lost the mark."""
+    """Returns a warning if SSH is on and the CA's key file has lost its SSH-defaults mark."""
     tls = config.cluster.tls
     if not (config.listen.ssh and _is_recorded(tls)) or _is_in_key_file(tls):
         return ""

@@ -1,4 +1,4 @@
-"""Serves a fetch of protocol 0 or 1 in one connection, with the code that serves HTTP.
+"""Translates a stateful fetch (protocol 0 or 1 over SSH) into the stateless requests of HTTP.
 
 Over HTTP a client repeats its wants and haves in every request; over SSH it does not. So this
 module repeats them, and drops from each answer what the client already got (upload-pack.c of git,

@@ -1,7 +1,7 @@
-"""The messages of `git-lfs-transfer` (docs/proposals/ssh_adapter.md of git-lfs), in pkt-lines.
+"""Parses and encodes the pkt-line messages of `git-lfs-transfer`, the LFS protocol over SSH.
 
-Each has a first line and arguments, then maybe a delimiter and a body, then a flush. Must not know
-what a request means.
+Each has a first line and arguments, then maybe a delimiter and a body, then a flush
+(docs/proposals/ssh_adapter.md of git-lfs).
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Requests:
         return Request(verb, subject, dict(line.partition("=")[::2] for line in others))
 
     async def lines(self) -> list[str]:
-        """The lines up to the delimiter or the flush."""
+        """Reads the text lines up to the next delimiter or flush packet."""
         lines, size = [], 0
         while self._is_inside and isinstance(packet := await self._packet(), bytes):
             if (size := size + len(packet) + 4) > _TEXT_BYTES_MAX:
@@ -102,6 +102,6 @@ def data(piece: bytes | bytearray) -> bytes:
 
 
 def answer(status: int, arguments: Iterable[str] = (), lines: Iterable[str] | None = None) -> bytes:
-    """Encodes an answer: its status and arguments, then any `lines` after a delimiter."""
+    """Encodes a response: its status and arguments, then any `lines` after a delimiter."""
     body = b"" if lines is None else DELIM + text(lines)
     return text([f"status {status}", *arguments]) + body + FLUSH

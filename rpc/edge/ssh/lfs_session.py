@@ -1,8 +1,7 @@
-"""The two commands of git-lfs over SSH.
+"""Serves the SSH commands of git-lfs: `git-lfs-transfer` and `git-lfs-authenticate`.
 
-`git-lfs-transfer` carries files and locks itself. `git-lfs-authenticate` only sends git-lfs to HTTP
-with a transfer token. A session may last for hours, so each of its requests gets its own context,
-as over HTTP. Must not know how the client proved who it is.
+The first carries files and locks itself. The second only sends git-lfs to HTTP with a transfer
+token. A session may last for hours, so each of its requests gets its own context, as over HTTP.
 """
 
 from __future__ import annotations
@@ -52,7 +51,10 @@ _LOGIN_REUSE_S = 500
 
 
 class TransferDeclined(Rejected):
-    """Raised to send git-lfs to HTTP. It always tries SSH first, so this is no failure."""
+    """Raised to refuse `git-lfs-transfer`, so that git-lfs falls back to HTTP.
+
+    git-lfs always tries SSH first, so this is no failure.
+    """
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -147,7 +149,10 @@ class LfsCommand:
 
     @contextlib.asynccontextmanager
     async def audited_read(self, action: str) -> AsyncIterator[str]:
-        """Audits the block as a read. In an upload session, only a refusal is recorded."""
+        """Like `request_context`, for a request that changes nothing.
+
+        In an upload session, only a refusal is recorded.
+        """
         async with self.request_context(action, is_change=self.operation == "upload") as path:
             if (change := current_change()) is not None:
                 change.is_read = True

@@ -1,7 +1,4 @@
-"""The client of an SSH session: what it sends, cut into requests, and where answers go.
-
-Owns the bridge from asyncssh's streams to `Incoming` and `Reply`. Must not know what is served.
-"""
+"""Adapts an SSH session's byte streams to `Incoming` and `Reply`, one request at a time."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ class Streams(Protocol):
     """The input and output of an SSH session. Raises ConnectionError when the client is gone."""
 
     async def read(self, bytes_max: int) -> bytes:
-        """What was received; b"" when the client has closed its end."""
+        """Returns the next received bytes; b"" when the client has closed its end."""
 
     async def send(self, data: Bytes) -> None:
         """Sends a copy of the bytes, and waits until more may be sent."""
@@ -42,7 +39,7 @@ class SshReply:
     def __init__(
         self, streams: Streams, idle_timeout_s: float, on_bytes: Callable[[int], None]
     ) -> None:
-        """A client that takes nothing for `idle_timeout_s` is given up."""
+        """A write fails if the client reads nothing for `idle_timeout_s`."""
         self._streams = streams
         self._idle_timeout_s = idle_timeout_s
         self._on_bytes = on_bytes
@@ -64,15 +61,15 @@ class SshReply:
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """Writes an answer's last bytes, and leaves the channel open for further answers."""
+        """Writes a response's last bytes, and leaves the channel open for further responses."""
         await self.write(data)
 
     def close_after(self) -> None:
-        """Ends the session after this reply, since unread input would pass for the next request."""
+        """Ends the session after this reply, so that unread input is not taken for a request."""
         self.is_last = True
 
     def abort(self) -> None:
-        """Ends the session, which the client sees in the middle of a packet."""
+        """Ends the session after an incomplete response, so that the client fails."""
         self.is_last = True
 
 
@@ -101,7 +98,7 @@ class Client:
         self._sections = Sections(request_bytes_max)
 
     async def section(self, *, or_done: bool = False) -> bytes:
-        """The next request up to its flush, or to `done`; b"" when the client has ended.
+        """Reads pkt-lines up to a flush, or with `or_done` up to `done`; b"" at end of input.
 
         Raises:
             InvalidArgument: it is too long, no pkt-line, or broken off.
@@ -116,7 +113,7 @@ class Client:
         return section
 
     async def fetch_request(self, *, or_done: bool = False) -> bytes:
-        """Returns the next `section` of a fetch, which may begin after a long pause.
+        """Reads the next request of a fetch, which may begin after a long pause.
 
         Between requests git checks its own refs and objects, and holds no slot of the node.
         """
@@ -131,7 +128,7 @@ class Client:
         return await self.section(or_done=or_done)
 
     async def wait(self) -> None:
-        """Waits for the client without a limit, since its own hooks may take any time."""
+        """Waits for more input without a timeout, since the client's hooks may take any time."""
         if not self._sections.is_begun:
             await self._incoming.wait()
 
@@ -165,6 +162,6 @@ class Client:
 
 
 async def pieces(streams: Streams) -> AsyncIterator[bytes]:
-    """What the client sends, to its end."""
+    """Yields the client's input in chunks, until it closes its end."""
     while piece := await streams.read(_READ_BYTES):
         yield piece

@@ -1,7 +1,6 @@
-"""The SSH server of an edge: connections, logins by key, and sessions.
+"""Accepts SSH connections, authenticates them by public key, and starts their sessions.
 
-Owns listening, logins and their limits. Must not know git's protocol.
-Nothing but the commands of git and git-lfs is served: no shell, no files, no forwarding.
+Only the commands of git and git-lfs are served: no shell, no files, no forwarding.
 """
 
 from __future__ import annotations
@@ -111,7 +110,7 @@ class SshServer:
         return asyncssh.SSHServerConnection(asyncio.get_running_loop(), self._options)
 
     def is_full(self) -> bool:
-        """Returns whether the node has reached ssh.logins_max."""
+        """Returns whether the node has `ssh.logins_max` connections that have not logged in yet."""
         return len(self.logging_in) + self.logins_elsewhere() >= self.ssh_config.logins_max
 
     def drop_login(self) -> None:
@@ -129,11 +128,11 @@ class SshServer:
         )
 
     def offer(self) -> tuple[tuple[str, ...], Algorithms]:
-        """Returns the fingerprints of the host keys, and the algorithms."""
+        """Returns the host keys' fingerprints and the algorithms that this server offers."""
         return tuple(key.get_fingerprint() for key in self._host_keys), self._algorithms
 
     def log_start(self, key_count: int) -> None:
-        """Logs what the server offers, and how many keys the file of users has."""
+        """Logs the server's host keys and algorithms, and the number of keys in the users file."""
         offered = (f"{key.get_algorithm()} {key.get_fingerprint()}" for key in self._host_keys)
         log_fields = fields(
             address=self._address,

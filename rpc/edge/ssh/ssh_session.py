@@ -1,7 +1,6 @@
-"""One command of an SSH client: a fetch, a push or an archive, from the first byte to the last.
+"""Serves one git command of an SSH client: a fetch, a push or an archive.
 
-Owns how errors are sent: in an `ERR` packet, which git shows as `remote error: …`. Must not know
-who the client is, or how it proved that.
+Errors are sent in an `ERR` packet, which git shows as `remote error: …`.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class GitCommands:
         agent: str,
         notify: Callable[[str], None],
     ) -> GitCommand:
-        """The command that a client asks for. Raises InvalidArgument."""
+        """Parses the command line that a client has sent. Raises InvalidArgument."""
         return GitCommand(self, identity, command, version, agent, notify)
 
 
@@ -91,7 +90,7 @@ class GitCommand:
         self.service, self.path = parse_command(command, (*TRANSFERS, ARCHIVE))
 
     async def run(self, streams: Streams) -> str:
-        """Serves the client until it ends; gives the reason of what went wrong, or "ok".
+        """Serves the command, and returns "ok" or the `reason` of the error that ended it.
 
         Raises:
             ConnectionError, CancelledError: the client is gone.

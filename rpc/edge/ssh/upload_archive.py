@@ -1,7 +1,7 @@
-"""`git archive --remote=ssh://…`: the files of a ref, as git's upload-archive sends them.
+"""Serves `git archive --remote=ssh://…`: sends the files of a ref as a tar or zip archive.
 
-Owns the client's options and the framing (builtin/upload-archive.c, builtin/archive.c). Like git's
-own server by default, it accepts refs but no other commits.
+Options and framing follow git's builtin/upload-archive.c and builtin/archive.c. Like git's own
+server by default, it accepts refs but no other commits.
 """
 
 from __future__ import annotations
