@@ -1,1 +1,1 @@
-"""Mirrors: repositories that follow another git server, or send each change to one."""
+"""Keeps repositories in sync with other git servers: pull mirrors, push mirrors and caches."""

@@ -76,7 +76,7 @@ class Caches:
     metrics: EdgeMetrics
 
     async def open(self, path: str) -> CacheRead | None:
-        """See `Sources.cache`."""
+        """Returns this request's access to the cache at a path, or None; see `Sources.cache`."""
         ctx = current_request()
         if ctx and isinstance(caller := ctx.identity.revalidator, ForgeCaller):
             read = CacheRead(self, own := caller.mirror(), caller.session)
@@ -102,7 +102,10 @@ class Caches:
         return CacheRead(self, mirror, session) if mirror else None
 
     async def tend(self, mirror: Mirror) -> bool:
-        """Sweeps a cache. Returns whether nobody reads it, and the forge still has it."""
+        """Deletes a cache repository's old refs, and returns whether the repository has expired.
+
+        It has expired if nobody has read it for the folder's time, and the forge still has it.
+        """
         if await self.reads.find(mirror.path) is None:  # a seal comes before its repository
             await self.folders.free_leftover(mirror.path)
             return False
@@ -112,7 +115,7 @@ class Caches:
         return is_unread and await self.fills.space.eviction.is_at_source(mirror)
 
     async def sync(self, mirror: Mirror) -> None:
-        """Stores all branches and tags."""
+        """Downloads all of the forge's branches and tags into a cache's repository."""
         read = CacheRead(self, mirror, self.sessions.of(mirror))
         await read.update(BRANCHES_AND_TAGS)
         if read.warning:
@@ -120,7 +123,10 @@ class Caches:
 
 
 class CacheRead:
-    """One request to a cache. Implements `reads.sources.Cache`."""
+    """One client request's access to a cache: it asks the forge, and stores what is missing.
+
+    Implements `reads.sources.Cache`.
+    """
 
     def __init__(self, caches: Caches, mirror: Mirror, session: Session) -> None:
         self._caches, self._fills, self._session = caches, caches.fills, session
@@ -144,7 +150,7 @@ class CacheRead:
         self.stand_in: RepositoryView | None = None
 
     async def use_stand_in(self) -> None:
-        """Puts an empty view in the place of a repository for which there is no space."""
+        """Sets `stand_in` to an empty view, because a full cache cannot create the repository."""
         with self._unless_down():
             kind = (await self._session.check(user_of(user_served()))).object_format
         reads, row = self._caches.reads, RepositoryRow("none", 1, 0, kind, b"", 0, b"", 0, None)
@@ -166,7 +172,7 @@ class CacheRead:
         return self._session.in_own_format(view)
 
     async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
-        """See `Cache`."""
+        """Returns the view, in the forge's object format if its own is not decided yet."""
         if view.row.is_undecided:
             with contextlib.suppress(SourceFailed):  # the command that follows reports it
                 await self._check()
@@ -264,7 +270,7 @@ class CacheRead:
             self._later("follow", lambda fill: fill.follow(listing))
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
-        """See `Cache`."""
+        """Returns the forge's refs with these prefixes, or in an outage the stored ones."""
         if self._conversation:
             self._conversation.listed_at = self._asked_at
         with self._unless_down():
@@ -287,7 +293,10 @@ class CacheRead:
         return RefsView(head or None, None, table, stored.object_format)
 
     async def update(self, prefixes: Collection[bytes], *, exact: bool = False) -> None:
-        """Makes the stored refs follow the forge. With `exact`, the prefixes are full names."""
+        """Downloads the forge's refs with these prefixes, and updates the stored refs to match.
+
+        With `exact`, the prefixes are full names.
+        """
         with self._unless_down():
             await self._check()
             listing = await self._list(prefixes, self._asked_at)
@@ -309,7 +318,10 @@ class CacheRead:
                 raise Unavailable(f"{shown} could not be updated", next_step="fetch it with git")
 
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
-        """Stores what a fetch needs. Returns the only view and request to answer it from."""
+        """Downloads the objects that a fetch needs and the cache lacks.
+
+        Returns the only view and request to answer it from.
+        """
         if self.stand_in:
             raise NoSpace("this cache has no space for another repository")
 
@@ -347,7 +359,7 @@ class CacheRead:
         return await self._view(), request
 
     async def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
-        """See `Cache`."""
+        """Proxies a fetch to the forge: yields its negotiation, and then its pack's frames."""
         caches, session = self._caches, self._session
         with self._unless_down():
             remote = await session.check(user_of(user_served()))
@@ -507,7 +519,7 @@ class CacheRead:
         return await self._in_thread(select)
 
     async def lfs_files(self, files: Collection[tuple[bytes, int]]) -> dict[bytes, QuorepoError]:
-        """See `Cache`."""
+        """Downloads the missing LFS files, and returns an error for each that cannot be served."""
         asked, reasons = [LfsFile(*file) for file in files], dict[LfsFile, str]()
         passed: dict[bytes, QuorepoError] = {}
         url, sizes = self._mirror.url, self._fills.pulls.lfs_imports.files.sizes

@@ -19,7 +19,10 @@ _BATCH = 50  # scopes that the event loop decodes and checks at once
 
 
 class MirrorCatalog:
-    """The decoded mirrors, and which of them need an admin. A mirror's `state` may be old."""
+    """This node's in-memory list of all mirrors, and of those that need an admin's attention.
+
+    A mirror's `state` may be old.
+    """
 
     def __init__(
         self, permits: Permits, surviving: Callable[[str, str], AbstractContextManager[None]]
@@ -52,8 +55,11 @@ class MirrorCatalog:
             await self._read(scopes[start : start + _BATCH])
 
     async def review(self, running: Iterable[Key]) -> bool:
-        """Checks the rights of the running mirrors and of the next few others. Returns whether
-        more or fewer wait now, which makes it likely that others are affected too."""
+        """Rechecks the owners' permissions for the running mirrors and the next batch of others.
+
+        Returns whether the number of suspended mirrors has changed, which makes it likely that
+        others are affected too.
+        """
         keys, before = [*running, *itertools.islice(self.waiting, _BATCH)], len(self.waiting)
         self.stale.update(itertools.islice(self.mirrors, _BATCH), (scope for scope, _ in keys))
         await self.update()

@@ -54,7 +54,7 @@ class Eviction:
         self._renewals: SharedCalls[bool] = SharedCalls()
 
     async def hold(self, path: str) -> None:
-        """Protects a path's repository for a new reader, or finishes its eviction."""
+        """Protects a repository from eviction for a new read, or finishes an eviction under way."""
         if (mirror := self.folders.mirror_at(path)) and mirror.evicts:
             await self.renew(mirror)
         if (mirror := self.folders.mirror_at(path)) and mirror.state.is_evicted:
@@ -62,7 +62,10 @@ class Eviction:
                 await self._finish(mirror, owner.user)
 
     async def renew(self, mirror: Mirror) -> None:
-        """Renews the readers' lease if that is due. A read must not fail because of this write."""
+        """Records a read in the mirror's state if that is due, which postpones its eviction.
+
+        A read must not fail because of this write.
+        """
 
         def renewed(state: State) -> State:
             now_ms = self.clock.now_ms()
@@ -110,7 +113,7 @@ class Eviction:
         return None
 
     async def is_at_source(self, mirror: Mirror) -> bool:
-        """Whether the source still has the repository, so that this is not its last copy.
+        """Returns whether the source still has the repository, so that ours is not the last copy.
 
         If not, it is recorded as read just now, so that the next eviction tries others first.
         """

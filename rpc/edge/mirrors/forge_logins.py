@@ -1,4 +1,7 @@
-"""Authenticates the readers of a folder in which the forge decides. DESIGN.md has the threats."""
+"""Authenticates a cache's clients by asking its forge, for folders with `--forge-decides`.
+
+DESIGN.md has the threats.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +33,17 @@ from quorepo.storage.workers.shares import named
 
 @dataclasses.dataclass(eq=False, repr=False)
 class ForgeLogins:
-    """Presents a client's credential to the forge, and creates the repository after a yes."""
+    """Checks a client's credential with the forge, and then creates the cache's repository."""
 
     folders: FolderRepositories
     sessions: ForgeSessions
     space: CacheSpace
 
     async def identify(self, authorization: str, path: str, client: str) -> Identity | None:
-        """Returns a caller that may read one repository; None if the forge has no say on the path.
+        """Returns an identity that may read one repository, if the forge accepts the credential.
 
-        Raises: Unauthenticated, PermissionDenied, RepositoryNotFound, Unavailable.
+        Returns None if the path is not in a folder with `--forge-decides`. Raises Unauthenticated,
+        PermissionDenied, RepositoryNotFound and Unavailable.
         """
         with as_node():  # the client has no identity until the forge has answered
             return await self._ask_forge(authorization, path, client)
@@ -78,7 +82,10 @@ class ForgeLogins:
 
 
 class ForgeCaller:
-    """A client whose request the forge has allowed. Implements `Revalidator`."""
+    """A client whose credential the forge has accepted for one repository.
+
+    Implements `Revalidator`.
+    """
 
     def __init__(self, permits: Permits, mirror: Mirror, session: Session, network: str) -> None:
         self._permits, self._mirror, self.session = permits, mirror, session
@@ -96,21 +103,27 @@ class ForgeCaller:
         )
 
     def mirror(self) -> Mirror:
-        """Returns the mirror. Raises Unavailable if it or its folder was removed meanwhile."""
+        """Returns the current settings and state of the mirror that the client may read.
+
+        Raises Unavailable if it or its folder was removed meanwhile.
+        """
         return self._permits.current(self._mirror)
 
     def now(self) -> Identity:
-        """See `Revalidator`."""
+        """Returns the client's identity. Raises Unavailable if the mirror is gone or changed."""
         self.mirror()
         return self._identity
 
     async def renewed(self, path: str = "") -> Identity:
-        """See `Revalidator`."""
+        """Returns the same as `now`, without asking the forge again."""
         return self.now()
 
 
 def error_for_reader(mirror: Mirror, error: SourceFailed) -> QuorepoError:
-    """Converts the forge's answer. Only a client's own credential leads to a 401 here."""
+    """Converts a forge's failure into the error that the cache's client gets.
+
+    Only a client's own credential leads to a 401 here.
+    """
     is_own = mirror.record.folder is not None and mirror.record.folder.forge_decides
     message = f"{mirror.url}: {error.message}"
     if is_own and not mirror.record.authorization and (error.wait_s or error.status == 429):

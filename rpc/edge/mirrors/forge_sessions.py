@@ -1,6 +1,6 @@
-"""Asks a cache's forge, and remembers for a minute what it has told each credential.
+"""Sends a cache's requests to its forge, and caches the responses for a minute per credential.
 
-Must not know what is stored here. Times come from this node's monotonic clock.
+Times come from this node's monotonic clock.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _LFS_BATCH = 100  # the most that GitHub takes
 
 
 class Listing:
-    """The forge's refs under some prefixes, as far as the folder follows them."""
+    """The result of listing a forge's refs under some prefixes, limited to the mirrored refs."""
 
     def __init__(self, prefixes: Iterable[bytes], began: float, view: RefsView) -> None:
         self.prefixes: list[bytes] = []  # sorted, and none begins with another
@@ -84,7 +84,10 @@ class Listing:
 
 
 def unlisted(oids: set[bytes], listings: Iterable[Listing]) -> set[bytes]:
-    """Returns the objects that are no ref's value. Its cost does not grow with the refs."""
+    """Returns those of the objects that no ref in the listings points to.
+
+    Its cost does not grow with the refs.
+    """
     for listing in listings:
         oids = oids.difference(listing.names)  # with several arguments, it would read them all
     return oids
@@ -92,7 +95,7 @@ def unlisted(oids: set[bytes], listings: Iterable[Listing]) -> set[bytes]:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class ForgeSessions:
-    """Keeps a node's sessions, and the connections and threads that they share."""
+    """Holds a node's `Session` for each forge repository and credential, and their threads."""
 
     permits: Permits
     is_visible: Callable[[bytes], bool]
@@ -110,28 +113,28 @@ class ForgeSessions:
         self._connections: urllib3.PoolManager | None = None
 
     def of(self, mirror: Mirror) -> Session:
-        """Returns the session of the mirror's URL and credential."""
+        """Returns the session for the mirror's repository and credential, or creates it."""
         return self._sessions.get(_key(mirror)) or self.keep(Session(self, mirror))
 
     def keep(self, session: Session) -> Session:
-        """Stores a session again, with its present size."""
+        """Puts a session into the cache again, which updates its size and its expiry."""
         self._sessions[_key(session.mirror)] = session
         return session
 
     def budget(self, folder: str, asker: str) -> RefusalBudget:
-        """Returns the budget of an address or user in a folder."""
+        """Returns the rate limiter for refused logins of one address or user in a folder."""
         key = folder, asker
         budget = self._budgets[key] = self._budgets.get(key) or RefusalBudget()
         return budget
 
     def log_failure(self, mirror: Mirror, cause: str) -> None:
-        """Logs a forge's failure, but not for each of its readers."""
+        """Logs a forge's failure, at most once in ten seconds for each host."""
         if (host := mirror.source.host) not in self._logged:
             self._logged[host] = True
             log.warning("forge failed", extra=fields(path=mirror.path, host=host, error=cause))
 
     async def run[T](self, mirror: Mirror, lane: Lane, call: Callable[[SourceClient], T]) -> T:
-        """Runs a request in a thread, and obeys the forge's pauses.
+        """Runs a request to the forge in a thread, unless the forge has asked us to back off.
 
         Raises SourceFailed, SourceNotAllowed and LimitExceeded.
         """
@@ -167,7 +170,7 @@ class ForgeSessions:
 
 
 class Session:
-    """What the forge has told one credential about one repository.
+    """Caches a forge's responses about one repository for one credential: access, refs and ids.
 
     Its methods raise as `ForgeSessions.run`, and Unavailable.
     """
@@ -193,26 +196,29 @@ class Session:
 
     @property
     def cost(self) -> int:
-        """Its share of the memory, in refs."""
+        """The session's size in the cache of sessions, roughly its number of refs and ids."""
         refs = sum(each.cost for each in self._listings)
         return min(_SESSION_COST + refs + len(self._confirmed), _COST_MAX // 2)
 
     def listings(self) -> list[Listing]:
-        """Returns the listings that still count, the newest first."""
+        """Returns the cached ref listings that have not expired, the newest first."""
         return [each for each in self._listings if each.began > monotonic() - self._life_s]
 
     def confirmed[Id: (bytes, LfsFile)](self, keys: Iterable[Id]) -> set[Id]:
-        """Returns those objects or LFS files that the forge has lately confirmed by id."""
+        """Returns those objects or LFS files that the forge has recently agreed to send."""
         since = monotonic() - self._life_s
         return {key for key in keys if self._confirmed.get(key, since) > since}
 
     def last_confirmed(self, count: int) -> set[bytes]:
-        """Returns the objects among so many of the latest confirmations."""
+        """Returns the objects among the last `count` ids that the forge has agreed to send."""
         latest = itertools.islice(reversed(self._confirmed), count)
         return self.confirmed(key for key in latest if isinstance(key, bytes))
 
     async def check(self, asker: str) -> Remote:
-        """Checks that the forge accepts the credential. Refusals count against the asker."""
+        """Checks that the forge accepts the credential, and returns the forge's capabilities.
+
+        A refusal counts against the rate limit of `asker`, an address or user.
+        """
         if self.refusal and monotonic() < self._refused_at + _REFUSAL_S:
             raise copy.deepcopy(self.refusal)
         # A redirect ends as soon as a new repository takes the path.
@@ -224,7 +230,7 @@ class Session:
         return self._remote
 
     def in_own_format(self, view: RepositoryView) -> RepositoryView:
-        """Returns an undecided repository in the object format that the forge last showed."""
+        """Returns the view, in the forge's object format if its own is not decided yet."""
         return view if self._remote is None else view.in_format(self._remote.object_format)
 
     async def _check(self, asker: str) -> None:
@@ -263,7 +269,7 @@ class Session:
         return Listing([b""], began, self._followed(client.refs(remote, ())))
 
     async def listing(self, prefixes: Collection[bytes], since: float) -> Listing:
-        """Returns a listing that covers the prefixes, and that began after that time."""
+        """Lists the forge's refs with these prefixes, or reuses a listing begun after `since`."""
         for known in self.listings():
             if known.began > since and all(map(known.covers, prefixes)):
                 return known
@@ -309,13 +315,16 @@ class Session:
         return RefsView(head, detached, rows, view.object_format)
 
     async def confirm(self, oids: Collection[bytes]) -> None:
-        """Raises NotFound unless the forge would send these objects. It need send none."""
+        """Raises NotFound unless the forge would send these objects to this credential.
+
+        They are not downloaded.
+        """
         if new := frozenset(oids) - self.confirmed(oids):
             fetch = functools.partial(self.fetch, new, new, lambda: len, "question")
             await self._calls.run(new, lambda _: fetch(), lambda _: None)
 
     async def query[T](self, call: Callable[[SourceClient, Remote], T]) -> T:
-        """Sends a request whose answer is not remembered."""
+        """Sends a request to the forge, and does not cache its response."""
         remote = self._remote
         assert remote is not None, "`check` comes first"
         return await self._ask(lambda client: call(client, remote))
@@ -327,7 +336,10 @@ class Session:
         new_writer: Callable[[], Callable[[bytes], object]],
         lane: Lane,
     ) -> None:
-        """Downloads a pack, which confirms the wants. Each attempt calls `new_writer`."""
+        """Downloads a pack from the forge, and records that it has agreed to send the wants.
+
+        Each attempt calls `new_writer`.
+        """
         remote, began = self._remote, monotonic()
         assert remote is not None, "`check` comes first"
         await self._ask(lambda client: client.fetch(remote, wants, haves, new_writer()), lane)

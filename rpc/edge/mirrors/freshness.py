@@ -1,4 +1,4 @@
-"""Lets the readers of a mirrored folder wait for a run that began after they arrived.
+"""Updates a mirrored folder's repository from its source, while the client that reads it waits.
 
 A node asks through the log, as `quorepo mirror sync` does. Its readers share one request, and the
 leader answers the requests of all nodes with one run. Ages come from this node's monotonic clock.
@@ -85,7 +85,7 @@ class Freshness:
         notify: Notify | None = None,
         refs: Collection[bytes] | None = None,
     ) -> bool:
-        """See `Sources`."""
+        """Creates or updates the mirror at a path as far as a read needs; see `Sources.refresh`."""
         if cache := await self.cache(path):
             if need == "refs":
                 await cache.update(BRANCHES_AND_TAGS)
@@ -98,18 +98,18 @@ class Freshness:
         return has_waited
 
     async def cache(self, path: str) -> CacheRead | None:
-        """See `Sources`."""
+        """Returns this request's access to the cache at a path; None if the path is no cache."""
         ctx = current_request()
         may_be = (ctx and ctx.identity.by_forge) or self._is_followed(path)
         return await self.caches.open(path) if may_be else None
 
     def is_partial(self, path: str) -> bool:
-        """See `Sources`."""
+        """Returns whether a repository holds only what a cache's clients have asked for."""
         mirror = self.folders.mirror_at(path) if self.directory.is_in_use else None
         return mirror is not None and mirror.state.is_partial
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """See `Sources`."""
+        """Fixes an `ls-refs` response whose stale values the mirrored folder must not serve."""
         mirror = self._with_skipped_refs(path)
         if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:
             return listing
@@ -225,7 +225,7 @@ class Freshness:
         return None
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
-        """See `Sources`."""
+        """Creates or updates the mirror at a path for a read of one ref or object id."""
         if not _OBJECT_ID.match(revision):
             self._refuse_if_orphaned(path)
         if not self._is_followed(path):
@@ -249,7 +249,7 @@ class Freshness:
             self._refuse_skipped(mirror, skipped_refs.named_by(mirror.state, revision))
 
     def warning(self, path: str) -> str:
-        """See `Sources`."""
+        """Returns a warning line if the mirror at a path may be behind its source; else empty."""
         if not self.directory.is_in_use or (mirror := self.folders.mirror_at(path)) is None:
             return ""
         if mirror.record.folder is None:

@@ -1,4 +1,4 @@
-"""Streams the forge's answer to a fetch for which a cache has no space.
+"""Proxies a fetch to the forge when a cache has no space to store its objects.
 
 The client has seen our capabilities, and the forge may lack some of them or speak protocol 0. So
 the request is encoded again for the forge, and the answer for the client.
@@ -40,7 +40,10 @@ _TYPES = {0: (b"commit", b"tag"), 1: (b"commit",), 2: (b"tree",), 3: (b"blob",),
 async def stream_fetch(
     sessions: ForgeSessions, mirror: Mirror, remote: Remote, request: FetchRequest
 ) -> AsyncGenerator[Negotiation | bytes]:
-    """Yields the negotiation, and then the pack in the client's frames. Raises as `Session`."""
+    """Sends a fetch to the forge, and yields its negotiation and then the reframed pack.
+
+    Raises as `Session`.
+    """
     loop, buffer_slots = asyncio.get_running_loop(), threading.Semaphore(_BUFFERED_MAX)
     parts: asyncio.Queue[Negotiation | bytes | None] = asyncio.Queue()
     has_begun = threading.Event()

@@ -1,4 +1,4 @@
-"""Keeps a node from sending requests to a server that asks for a pause, or refuses a credential.
+"""Backs off from a server that sends `Retry-After`, or that keeps refusing a credential.
 
 GitLab bans an address after a few dozen failed logins in a row, so a stored credential that keeps
 getting 401 is sent only now and then. Some servers also answer 401 for a single repository. So the
@@ -48,7 +48,7 @@ class _Streak:
 
 
 class Pauses:
-    """The pause of each credential at each server, because that is how forges count requests."""
+    """Tracks the backoff of each credential at each server, which is how forges limit rates."""
 
     def __init__(self) -> None:
         self._ends: dict[int, tuple[float, int]] = {}  # monotonic, with the answer's status
@@ -57,7 +57,10 @@ class Pauses:
         self._working: LRUCache[int, bool] = LRUCache(_REMEMBERED_MAX)  # by `_use`
 
     def refused_s(self, mirror: Mirror) -> float:
-        """How long the mirror's credential is still withheld after 401s. No reader should wait."""
+        """Returns the seconds for which the credential is not sent, after repeated 401s.
+
+        No reader should wait.
+        """
         return max((one.left_s(_use(mirror)) for one in self._streaks_over(mirror)), default=0)
 
     def _streaks_over(self, mirror: Mirror) -> list[_Streak]:
@@ -83,12 +86,12 @@ class Pauses:
                     streak.probe = None
 
     def left_s(self, mirror: Mirror) -> float:
-        """How long the server has asked the mirror to leave it alone."""
+        """Returns the seconds that remain of the pause that the mirror's server has asked for."""
         pause = self._ends and self._ends.get(_key(mirror))
         return max(0, pause[0] - time.monotonic()) if pause else 0
 
     def end(self, mirror: Mirror) -> None:
-        """Ends the pause, at an admin's request."""
+        """Cancels the backoff of the mirror's credential, at an admin's request."""
         self._ends.pop(_key(mirror), None)
         self._end_streaks(mirror)
 
@@ -104,7 +107,7 @@ class Pauses:
 
     @contextlib.contextmanager
     def obeying(self, mirror: Mirror) -> Iterator[None]:
-        """Raises SourceFailed during a pause, and learns of a new one from the block's error."""
+        """Wraps a request: raises SourceFailed during a backoff, and may start one on an error."""
         if left_s := self.left_s(mirror):
             words = f"{mirror.source.host} needs a pause of {math.ceil(left_s)} s more"
             paused = SourceFailed.transient(words)

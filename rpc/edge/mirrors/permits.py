@@ -40,16 +40,19 @@ class Permits:
         self.pauses = Pauses()
 
     def of_repository(self, repository_id: str) -> list[Mirror]:
-        """The mirrors of a repository by what this node knows."""
+        """Returns a repository's mirrors from this node's local state."""
         rows = self.directory.rows(mirrors_of, repository_id)
         return [self.completed(Mirror.of(row)) for row in rows]
 
     def completed(self, mirror: Mirror) -> Mirror:
-        """The mirror with what it inherits from its folder."""
+        """Returns the mirror with the settings that it inherits from its folder."""
         return mirror.inheriting(lambda path: folder_of(self.directory, path))
 
     def waits(self, mirror: Mirror) -> str:
-        """Why the mirror needs an admin to resume it; else empty. Raises Unavailable."""
+        """Returns why the mirror is suspended until an admin resumes it; empty if it may run.
+
+        Raises Unavailable.
+        """
         if not mirror.record.owner:
             return ORPHANED
         if mirror.record.timeline != self.owners.timeline():
@@ -93,7 +96,10 @@ class Permits:
             yield owner
 
     def current(self, mirror: Mirror) -> Mirror:
-        """This version of the mirror with its present credential and state. Raises Unavailable."""
+        """Reloads a mirror, to get its current credential and state.
+
+        Raises Unavailable if it was removed, or its settings have changed.
+        """
         folder = None if mirror.repository_id else folder_of(self.directory, mirror.path)
         if folder and folder.lineage == mirror.record.lineage:  # a full cache has not created it
             return mirror

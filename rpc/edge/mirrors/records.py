@@ -1,4 +1,4 @@
-"""A mirror with its replicated state, and the outcome of one run."""
+"""Defines a mirror's settings and replicated status, and the result of one run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _REFS_NAMED_MAX, TEXT_CHARACTERS_MAX = 20, 500  # in a state
 
 
 class OwnRefs(enum.Enum):
-    """What a pull mirror knows of refs with commits that did not come from its source."""
+    """Whether a pull mirror has refs with local commits, which did not come from its source."""
 
     UNKNOWN = enum.auto()  # any ref may have some
     NONE = enum.auto()
@@ -35,12 +35,12 @@ class OwnRefs(enum.Enum):
 
     @classmethod
     def of(cls, kept: tuple[bytes, ...] | None) -> OwnRefs:
-        """Reads the stored form, `State.kept`."""
+        """Classifies `State.kept`, the stored list of such refs."""
         return cls.UNKNOWN if kept is None else cls.LISTED if kept else cls.NONE
 
 
 class Behind(msgspec.Struct, frozen=True):
-    """All skipped refs of a folder's mirror that have an old value here, including HEAD."""
+    """The source's values of the refs, including HEAD, that a folder's mirror failed to update."""
 
     source_values: dict[bytes, bytes]  # empty for a ref that the source has deleted
 
@@ -76,7 +76,7 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def is_troubled(self) -> bool:
-        """Whether an admin must look at the mirror."""
+        """Whether the last run failed, skipped refs or left a warning."""
         return bool(self.is_failing or self.left_alone_count or self.warning)
 
     def encode(self) -> bytes:
@@ -126,7 +126,7 @@ class Mirror:
 
     @classmethod
     def of(cls, row: MirrorRow) -> Mirror:
-        """Reads a row."""
+        """Decodes a mirror from its row in the replicated state."""
         state = State.decode(row.state)
         record, digest = decoded(row.record), digest_of(row.record)
         return cls(
@@ -135,7 +135,7 @@ class Mirror:
         )  # fmt: skip
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
-        """Returns the mirror with its folder's settings, if the folder still follows its URL."""
+        """Returns the mirror with its folder's settings, if that still maps its path to its URL."""
         folder = folder_of(self.path) if self.record.inherits else None
         if folder is None or folder.url_for(self.path) != self.record.url:
             return self
@@ -146,26 +146,32 @@ class Mirror:
 
     @property
     def version(self) -> bytes:
-        """An id of its settings and of those of its folder. A new credential keeps it."""
+        """An id that changes with the mirror's settings, or those of its folder.
+
+        A new credential keeps it.
+        """
         return " ".join((*self.key, self.lineage, self.record.lineage)).encode()
 
     @property
     def is_folder(self) -> bool:
-        """Whether it stands for a folder. Only the mirrors below a folder run."""
+        """Whether this is a mirrored folder itself, and not one repository's mirror.
+
+        Only the mirrors below a folder run.
+        """
         return self.path.endswith("/")
 
     @property
     def is_cache(self) -> bool:
-        """Whether its folder asks the source only for what readers ask for."""
+        """Whether its folder is a cache, which downloads only what clients ask for."""
         return self.record.folder is not None and self.record.folder.on_demand
 
     @property
     def evicts(self) -> bool:
-        """Whether its folder evicts repositories at its quota."""
+        """Whether its folder evicts the least recently read repositories when the quota is full."""
         return self.record.folder is not None and self.record.folder.evict
 
     def is_unread(self, now_ms: int, share: float) -> bool:
-        """Returns whether the last read is older than `share` times the folder's time of expiry."""
+        """Returns whether the last read is older than `share` times the folder's expiry period."""
         expire_s = self.record.folder.expire_s if self.record.folder else 0
         return bool(expire_s) and 0 < self.state.read_ms < now_ms - share * expire_s * 1000
 
@@ -181,7 +187,7 @@ class Mirror:
 
     @property
     def resource(self) -> Resource:
-        """The mirror's repository or folder, for checks of rights."""
+        """The mirror's repository or folder, as the subject of permission checks."""
         return Resource(self.path, "" if self.is_folder else self.repository_id)
 
     @property
@@ -191,7 +197,7 @@ class Mirror:
 
     @property
     def source(self) -> Source:
-        """The other server, with the credential."""
+        """The other server's URL, with the credential for it."""
         return Source(self.url, self.record.authorization)
 
     @property
@@ -202,11 +208,11 @@ class Mirror:
         return self.record.overwrite
 
     def matches(self, ref: bytes) -> bool:
-        """Whether its patterns choose this full name."""
+        """Returns whether a full ref name matches the mirror's ref patterns."""
         return self.record.matcher.match(ref) is not None
 
     def unmatched(self, refs: Collection[bytes]) -> str:
-        """A warning that names the patterns which choose none of the sender's refs; else empty."""
+        """Returns a warning that names the ref patterns which match none of `refs`; else empty."""
         idle = [
             repr(pattern)
             for pattern in self.record.refs
@@ -227,7 +233,10 @@ def inheriting_record(
     is_sealed: bool = False,
     refuses_as_orphan: bool = False,
 ) -> MirrorRecord:
-    """The stored record of a mirror that a folder creates. It shuts all refs to pushes."""
+    """Returns the stored settings of a mirror that a folder creates and configures.
+
+    They close all refs to pushes.
+    """
     record = MirrorRecord(url, "", ("refs/*",), True, 0, b"", 0, request_id, accepted_loss)
     return msgspec.structs.replace(
         record,
@@ -238,7 +247,7 @@ def inheriting_record(
 
 
 def named_refs(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
-    """Shortens the reasons of skipped refs to `State.left_alone`."""
+    """Returns the first skipped refs with truncated reasons, for `State.left_alone`."""
     return tuple(
         (name.decode(errors="backslashreplace")[:TEXT_CHARACTERS_MAX], why[:TEXT_CHARACTERS_MAX])
         for name, why in sorted(reasons.items())[:_REFS_NAMED_MAX]
@@ -246,7 +255,7 @@ def named_refs(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
 
 
 def name_of(direction: Direction, url: str) -> str:
-    """The name under which a mirror is stored, and which the history shows."""
+    """Returns the name under which a mirror is stored: `pull`, or `push-` and a hash of its URL."""
     if direction == PULL:
         return mirror_records.PULL
     return f"push-{hashlib.sha256(url.encode()).hexdigest()[:16]}"

@@ -19,7 +19,7 @@ _OF_ONE_CREDENTIAL_MAX, _WINDOW_S = 20, 60.0
 
 
 class RefusalBudget:
-    """The logins of one address or user at one forge: a token bucket with a fair queue.
+    """Limits the rate of refused forge logins from one address or user, with a fair queue.
 
     Each login takes a slot. A refused one keeps it, and one such slot is freed in each interval.
     """
@@ -29,7 +29,7 @@ class RefusalBudget:
         self._refusals: collections.Counter[int] = collections.Counter()
 
     def check(self, credential: int) -> None:
-        """Raises Unavailable if the credential has used up its own part of the budget."""
+        """Raises Unavailable if the forge has refused this credential too often within a minute."""
         if credential and self._refusals[credential] >= _OF_ONE_CREDENTIAL_MAX:
             raise Unavailable(
                 f"the forge has refused this token {_OF_ONE_CREDENTIAL_MAX} times within a minute",
@@ -38,9 +38,10 @@ class RefusalBudget:
 
     @contextlib.asynccontextmanager
     async def login(self, share: str, credential: int, wait_s: float) -> AsyncIterator[None]:
-        """Waits for the share's turn, and charges the block's refusal. Raises Unavailable.
+        """Wraps one login: waits for a slot, and counts a refusal against the rate limit.
 
-        `credential` is a hash, or 0 for a credential that many clients have in common.
+        `share` names the login's queue. `credential` is a hash, or 0 for a credential that many
+        clients have in common. Raises Unavailable.
         """
         self.check(credential)
         waiter, is_charged = self._slots.ask(share), False

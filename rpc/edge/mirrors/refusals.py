@@ -1,4 +1,4 @@
-"""Finds the refs that spoil a mirror's or cache's download, and decides when to retry them."""
+"""Finds the refs that get a mirror's or cache's download refused, and schedules their retries."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ _CHEAP_FAILURES, _CHEAP_BYTES, _CHEAP_S = 32, 16 * MIB, 30.0
 
 
 def bisect[T](suspects: Iterable[T], is_head: Callable[[T], bool]) -> tuple[list[T], list[T]]:
-    """Splits a refused download. The default branch goes first and alone: most refs build on it."""
+    """Splits the refs of a refused download into two groups, to find the one at fault.
+
+    The default branch goes first and alone: most refs build on it.
+    """
     order = sorted(suspects, key=is_head, reverse=True)
     middle = 1 if is_head(order[0]) else len(order) // 2
     return order[:middle], order[middle:]
 
 
 def explain(fault: QuorepoError, refs: int = 1) -> str:
-    """Returns the reason for each ref of a refused download, with advice."""
+    """Returns the error text to record for each of the `refs` refs of a refused download."""
     shared = f"one of {refs} refs that came together was refused: " if refs > 1 else ""
     return f"{shared}{fault}"
 
 
 def pause_after(fault: QuorepoError | None, usual_s: float) -> float:
-    """Returns the time until a ref's retry, which hardly helps against fsck or a size limit."""
+    """Returns the delay before retrying a ref: a day after fsck or a size limit, else `usual_s`."""
     facts = fault.metadata if fault else {}
     is_lasting = "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
     return _LASTING_S if is_lasting else usual_s
@@ -44,7 +47,7 @@ class _Refusal:
 
 
 class Refusals:
-    """The refused downloads of one mirror, in the leader's memory.
+    """Remembers in memory which ref updates of a mirror were refused, and when to retry them.
 
     `terms` stands for the settings and rules under which they were refused.
     """
@@ -54,19 +57,19 @@ class Refusals:
         self._known: dict[bytes, _Refusal] = {}
 
     def add(self, reasons: dict[RefChange, str], fault: QuorepoError | None = None) -> None:
-        """Remembers the refusals of one download. Each repeat doubles the pause."""
+        """Records the refused ref updates of one download. A repeat doubles the retry delay."""
         pauses = [2 * self._known[c.name].pause_s for c in reasons if self.reason(c)]
         pause_s = min(max(pauses, default=_FIRST_RETRY_S), _RETRY_S_MAX)
         retry_at = time.monotonic() + pause_after(fault if len(reasons) == 1 else None, pause_s)
         self._known |= {c.name: _Refusal(c, why, pause_s, retry_at) for c, why in reasons.items()}
 
     def reason(self, change: RefChange) -> str:
-        """Why this very change was refused; empty if it was not."""
+        """Returns why exactly this ref update was refused; empty if it was not."""
         known = self._known.get(change.name)
         return known.reason if known and known.change == change else ""
 
     def batches(self, changes: Sequence[RefChange]) -> list[list[RefChange]]:
-        """Groups the changes that are worth a try now, and forgets the refs that need no change.
+        """Groups the ref updates that are due into downloads, and forgets all other refs.
 
         Refs without a refusal come first, then refused refs that have moved, then the retries.
         """
@@ -82,14 +85,17 @@ class Refusals:
 
 
 class SearchBudget:
-    """Bounds the downloads that one run wastes on the search for refused refs."""
+    """Limits the refused downloads that one run may spend on bisecting for the refs at fault."""
 
     def __init__(self, refs: int) -> None:
         self._assured = 2 + refs.bit_length()  # enough to find one ref, however large it is
         self._failures, self._bytes, self._seconds = 0, 0, 0.0
 
     def spend(self, size: int, seconds: float, *, is_head: bool) -> None:
-        """Counts a refused download. Most refs share a fault of the default branch."""
+        """Counts a refused download, with its bytes and duration.
+
+        If the default branch is at fault, most refs are too, so the search ends sooner.
+        """
         self._failures += 1
         self._bytes += size
         self._seconds += seconds
@@ -98,6 +104,6 @@ class SearchBudget:
 
     @property
     def is_spent(self) -> bool:
-        """Whether the rest of the search must wait for a later run."""
+        """Whether the budget is used up, so that the bisection must continue in a later run."""
         is_cheap = self._bytes < _CHEAP_BYTES and self._seconds < _CHEAP_S
         return self._failures >= (_CHEAP_FAILURES if is_cheap else self._assured)

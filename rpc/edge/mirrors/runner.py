@@ -1,6 +1,6 @@
-"""Decides when each mirror runs, and records what came of it. Must not know how refs travel.
+"""Schedules the runs of all mirrors, and records their results.
 
-The leader of the storage group runs all mirrors. Its schedule is in memory: a new leader looks at
+The leader of the storage group runs all mirrors. Its schedule is in memory: a new leader checks
 every push mirror at once, and spreads the pull mirrors over some minutes.
 """
 
@@ -183,7 +183,7 @@ class MirrorRunner:
 
     @property
     def troubled_paths(self) -> list[str]:
-        """The path of each mirror that needs an admin; every node knows them."""
+        """The paths of the mirrors that fail, warn or are suspended; every node knows them."""
         # Nobody can fix a rehearsal's mirrors, and scripts assess a rehearsal by its health.
         is_rehearsal = self.permits.outbound_policy.is_rehearsal
         return [] if is_rehearsal else sorted(self._catalog.troubled.values())

@@ -1,7 +1,7 @@
-"""Brings another server's refs up to a repository's: the transfer of a push mirror.
+"""Runs a push mirror once: compares our refs with the remote's, and pushes the differences.
 
-Owns which refs are sent, deleted or left alone, and the order: LFS files, then objects and refs.
-Must not know who runs a mirror, or when. The process of an import talks to the other server.
+LFS files go first, then objects and refs. The child process of `imports/source.py` talks to the
+remote.
 """
 
 from __future__ import annotations
@@ -70,8 +70,10 @@ class MirrorSender:
         known: KnownFiles,
         spares: SpareProcesses | None = None,
     ) -> MirrorOutcome:
-        """Pushes the chosen refs. Returns how many changed, why each other was left alone, and a
-        warning if the remote lacks LFS files.
+        """Pushes the refs that `matches` selects to the remote `to`.
+
+        Returns how many changed, why each other was skipped, and a warning if the remote lacks
+        LFS files.
 
         Raises SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, Unavailable. Some refs
         may have changed then.

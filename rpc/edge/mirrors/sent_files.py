@@ -35,7 +35,7 @@ _PATHS_SHOWN = 3
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KnownFiles:
-    """What a push mirror's state and record say about its remote's LFS files."""
+    """What earlier runs of a push mirror have recorded about the LFS files on its remote."""
 
     are_checked: bool  # see `State.are_files_checked`
     accepted_loss: bytes
@@ -44,7 +44,7 @@ class KnownFiles:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class SentFiles:
-    """The LFS part of one run of a push mirror."""
+    """Uploads the LFS files of one run of a push mirror."""
 
     files: LfsFiles
     workers: WorkerPool
@@ -72,7 +72,7 @@ class SentFiles:
             self._must_search = True
 
     async def finish(self, is_mirrored: Callable[[bytes], bool]) -> MirrorOutcome:
-        """Uploads the older files that the remote lacks, and returns the warning for the rest."""
+        """Uploads older LFS files that the remote lacks, and warns of those that stay missing."""
         if not self._must_search:
             return MirrorOutcome(are_files_checked=True)
 

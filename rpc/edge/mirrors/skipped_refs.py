@@ -1,4 +1,4 @@
-"""Decides what the readers of a mirrored folder learn of the refs that its last run skipped."""
+"""Tells the clients of a mirrored folder about the refs that its last run failed to update."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _NAMED_MAX = 3
 
 
 def describe(state: State, first: Collection[bytes] = ()) -> str:
-    """Names some skipped refs with their reasons, those of `first` before all; or is empty."""
+    """Returns a message about a few skipped refs, preferring those in `first`; empty if none."""
     named = sorted(state.left_alone, key=lambda ref: ref[0].encode() not in first)[:_NAMED_MAX]
     parts = [f"{name} was not updated: {reason}" for name, reason in named]
     if more := state.left_alone_count - len(named):
@@ -21,7 +21,7 @@ def describe(state: State, first: Collection[bytes] = ()) -> str:
 
 
 def absent(state: State) -> set[bytes]:
-    """The skipped refs of which the mirror is known to have no value."""
+    """Returns the skipped refs that are known not to exist in the mirror at all."""
     if state.behind is None:
         return set()
 
@@ -31,13 +31,13 @@ def absent(state: State) -> set[bytes]:
 
 
 def named_by(state: State, revision: bytes) -> set[bytes]:
-    """Returns the skipped refs among `names_in(revision)`."""
+    """Returns the skipped refs that a revision such as `main~1` may refer to."""
     behind = state.behind.source_values if state.behind else ()
     return names_in(revision) & {*absent(state), *behind}
 
 
 def names_in(revision: bytes) -> set[bytes]:
-    """Returns the refs with whose full or short name a text such as `main.tar.gz` may begin."""
+    """Returns the full ref names that a text such as `main~1` or `main.tar.gz` may refer to."""
     text = revision or HEAD
     starts = (text[: end.start()] for end in re.finditer(rb"[/.~^@:]|$", text[:1024]))
     folders = (b"", b"refs/", b"refs/heads/", b"refs/tags/")
@@ -45,7 +45,7 @@ def names_in(revision: bytes) -> set[bytes]:
 
 
 def with_source_values(listing: bytes, values: dict[bytes, bytes]) -> bytes:
-    """Puts the source's values into an answer to `ls-refs`, in place of the old ones.
+    """Replaces stale ref values in an `ls-refs` response with the source's values.
 
     git lists all branches even to clone one. This way only a client that wants a skipped ref fails.
     """

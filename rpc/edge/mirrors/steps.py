@@ -1,6 +1,6 @@
 """Splits a mirror's push into smaller pushes that fit the remote's size limit.
 
-No server announces its limit, so each run learns it from refusals. Must not know how refs travel.
+No server announces its limit, so each run learns it from refusals.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ class PushSizes:
         self.failure: SourceFailed | None = None  # set if its size is only a suspicion
 
     def may_try(self, size: int, can_shrink: bool) -> bool:
-        """Whether a pack of so many bytes is worth its upload."""
+        """Returns whether a pack of `size` bytes is likely enough to be accepted to send it."""
         return size <= self._aim if can_shrink else size < self._too_large
 
     @property
     def may_double(self) -> bool:
-        """Whether twice the last pack would still fit."""
+        """Whether a pack twice as large as the last one would still be within the estimate."""
         return 2 * self._last <= self._aim
 
     @property
     def may_search(self) -> bool:
-        """Whether the search for the refs that a hook refuses may cost more uploads."""
+        """Whether few enough bytes were wasted to keep bisecting for refs that a hook refuses."""
         return self._wasted < max(_SEARCH_PACKS * self._largest, _SEARCH_BYTES_MIN)
 
     async def watch(self, size: int, push: Awaitable[list[str]]) -> list[str] | None:
-        """Awaits a push of `size` bytes, and learns from it how large a pack the remote takes.
+        """Awaits a push of `size` bytes, and lowers the estimate if it is refused as too large.
 
         Returns each ref's reason, or None if a smaller pack may pass. Raises as the push does.
         """
