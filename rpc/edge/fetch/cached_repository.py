@@ -145,7 +145,7 @@ class _CacheFetchHandler(FetchHandler):
         except NoSpace:
             if self._answering:
                 raise
-        async with contextlib.aclosing(self._cache.pass_fetch(request)) as parts:
+        async with contextlib.aclosing(self._cache.proxy_fetch(request)) as parts:
             async for part in parts:
                 if isinstance(part, Negotiation):
                     self._answering = sends_pack(request, part)

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import NoSources
 from quorepo.rpc.edge.http.go_import import asks_for_go_import
-from quorepo.rpc.edge.http.http_server import note_running
+from quorepo.rpc.edge.http.http_server import mark_connection_busy
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK
 from quorepo.rpc.edge.request.rights import Identity
@@ -87,7 +87,7 @@ class HttpRouting:
 
         @web.middleware
         async def route(request: web.Request, handler: Handler) -> web.StreamResponse:
-            note_running(request)
+            mark_connection_busy(request)
             if not await self._is_local(request):
                 return await self.relay.serve(request)  # the edge logs and counts it
             with self.handover.running():

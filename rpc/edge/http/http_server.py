@@ -92,7 +92,7 @@ class _Connections:
 _CONNECTIONS = web.AppKey("connections", _Connections)
 
 
-def note_running(request: web.Request) -> None:
+def mark_connection_busy(request: web.Request) -> None:
     """Marks a request's connection as busy, so that a drain or shutdown leaves it open."""
     task, busy = asyncio.current_task(), request.app[_CONNECTIONS].busy
     assert task is not None
@@ -119,7 +119,7 @@ def git_application(
     async def observe(request: web.Request, handler: _Handler) -> web.StreamResponse:
         started = time.monotonic()
         status = "cancelled"
-        note_running(request)
+        mark_connection_busy(request)
         try:
             response = await _guarded(failures, metrics, request, handler)
             status = str(response.status)

@@ -149,7 +149,7 @@ class LfsEndpoint:
         incoming.expect(self.limits.request_bytes_per_s_min)
         return incoming
 
-    async def json_of[T](self, request: web.Request, kind: type[T]) -> T:
+    async def read_json_body[T](self, request: web.Request, kind: type[T]) -> T:
         """Decodes the request's JSON body as `kind`. Raises InvalidArgument, LimitExceeded."""
         incoming = self.incoming(request, lambda _count: None)
         body = await incoming.read_all(_JSON_BYTES_MAX, "the size of an LFS request")

@@ -48,7 +48,7 @@ class LfsLocking:
             path,
             _,
         ):
-            asked = await self.endpoint.json_of(request, _Lock)
+            asked = await self.endpoint.read_json_body(request, _Lock)
             lock, is_made = await self.locks.lock(path, asked.path)
             if is_made:
                 return answer({"lock": _json(lock)}, 201)
@@ -59,7 +59,7 @@ class LfsLocking:
             path,
             _,
         ):
-            force = (await self.endpoint.json_of(request, _Unlock)).force
+            force = (await self.endpoint.read_json_body(request, _Unlock)).force
             lock = await self.locks.unlock(path, lock_id=request.match_info["id"], force=force)
             return answer({"lock": _json(lock)})
 
@@ -81,7 +81,7 @@ class LfsLocking:
 
     async def _verify(self, request: web.Request) -> web.Response:
         async with self.endpoint.admitted(request, "upload", "lfs_locks") as (path, caller):
-            asked = await self.endpoint.json_of(request, _Verify)
+            asked = await self.endpoint.read_json_body(request, _Verify)
             locks, cursor = await self.locks.page(
                 path, cursor=asked.cursor, limit=asked.limit, to_push=True
             )

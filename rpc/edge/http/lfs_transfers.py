@@ -92,7 +92,7 @@ class LfsTransfers:
 
     async def batch(self, request: web.Request) -> web.Response:
         """Serves POST objects/batch: returns a link for each file that must be transferred."""
-        batch = await self.endpoint.json_of(request, _Batch)
+        batch = await self.endpoint.read_json_body(request, _Batch)
         try:
             objects = await self._retried(request, batch)
         except QuorepoError as error:

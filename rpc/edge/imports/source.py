@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from quorepo.rpc.edge.imports.other_refs import other_refs_warning
 from quorepo.rpc.edge.imports.source_client import SourceClient
 from quorepo.rpc.edge.imports.source_common import Failed, Retries, Tally, connections, report
-from quorepo.rpc.edge.imports.source_lfs import find_lacked, transfer_files
+from quorepo.rpc.edge.imports.source_lfs import find_missing_files, transfer_files
 from quorepo.rpc.edge.imports.source_messages import (
     AnyReport,
     AnyRequest,
@@ -128,7 +128,7 @@ def _run(terms: Terms, request: AnyRequest, send: Callable[[ProgressReport], Non
         case SendPush():
             return send_push(terms, request)
         case FindLackedLfs():
-            return find_lacked(terms, request)
+            return find_missing_files(terms, request)
         case TransferLfs():
             return transfer_files(terms, request, send)
 

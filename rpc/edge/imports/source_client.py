@@ -229,7 +229,7 @@ class SourceClient:
         url = source_lfs.batch_url(self._terms.url)
         with self.translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
             found = source_lfs.objects_of(response).values()
-            return source_lfs.downloads_for_reader(self._terms, found)
+            return source_lfs.download_actions(self._terms, found)
 
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
         return self.post(remote.url, body, len(body), is_v2=remote.is_v2)

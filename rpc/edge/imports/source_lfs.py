@@ -140,7 +140,7 @@ def _reason(failed: Failed | None) -> LfsReason:
     return LfsReason(str(failed), is_gone, is_gone, failed.is_transient)
 
 
-def find_lacked(terms: Terms, request: FindLackedLfs) -> list[bytes]:
+def find_missing_files(terms: Terms, request: FindLackedLfs) -> list[bytes]:
     """Returns the ids of the files that the server lacks. Raises Failed.
 
     It offers uploads, because some servers give a link for any download.
@@ -418,7 +418,7 @@ class _Batch:
         return contextlib.closing(response)
 
 
-def downloads_for_reader(terms: Terms, found: Iterable[_Object]) -> dict[bytes, dict[str, object]]:
+def download_actions(terms: Terms, found: Iterable[_Object]) -> dict[bytes, dict[str, object]]:
     """Returns the forge's LFS download links and headers by file id, for a cache's client.
 
     Raises Failed if the server reports an outage for a file.

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.mirrors.cache_filling import (
     BY_ID,
     CacheFills,
     Fill,
-    NotTaken,
+    ObjectRefused,
     Wants,
     is_gone,
     outdated,
@@ -101,7 +101,7 @@ class Caches:
         mirror = self.folders.mirror_at(path)
         return CacheRead(self, mirror, session) if mirror else None
 
-    async def tend(self, mirror: Mirror) -> bool:
+    async def sweep(self, mirror: Mirror) -> bool:
         """Deletes a cache repository's old refs, and returns whether the repository has expired.
 
         It has expired if nobody has read it for the folder's time, and the forge still has it.
@@ -169,7 +169,7 @@ class CacheRead:
         view = view or await self._caches.reads.open(self._first_seen.path)
         if view.repository_id != self._first_seen.repository_id:
             raise Unavailable("the repository was renamed meanwhile")
-        return self._session.in_own_format(view)
+        return self._session.with_forge_format(view)
 
     async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
         """Returns the view, in the forge's object format if its own is not decided yet."""
@@ -179,7 +179,7 @@ class CacheRead:
                 if self._session.seems_empty:  # a new listing also renews the capabilities
                     since = self._asked_at - self._session.options.max_age_s
                     await self._session.listing([HEAD], since)
-        return self._session.in_own_format(view)
+        return self._session.with_forge_format(view)
 
     @contextlib.contextmanager
     def _unless_down(self) -> Iterator[None]:
@@ -358,7 +358,7 @@ class CacheRead:
         # The forge is down, and the folder serves what it has stored.
         return await self._view(), request
 
-    async def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
+    async def proxy_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
         """Proxies a fetch to the forge: yields its negotiation, and then its pack's frames."""
         caches, session = self._caches, self._session
         with self._unless_down():
@@ -496,7 +496,7 @@ class CacheRead:
                 return
             except NotFound:  # the forge has lost one since the listing
                 return
-            except NotTaken as error:  # the client has not asked for this tag by name
+            except ObjectRefused as error:  # the client has not asked for this tag by name
                 self.warning += f"warning: {error}\n"
                 del tags[bytes.fromhex(error.metadata["oid"])]
                 refused = self._fills.refusals  # a quota refuses thousands at once

@@ -154,7 +154,7 @@ class ForgeSessions:
             self._connections, terms, convert=lambda f: error_of(report(terms, f))
         )
         result = "failed"
-        with self.permits.pauses.obeying(mirror):
+        with self.permits.pauses.with_backoff(mirror):
             try:
                 answer, result = await self._threads[lane].run(lambda: call(client)), "ok"
             except SourceFailed as error:
@@ -229,7 +229,7 @@ class Session:
         assert self._remote is not None
         return self._remote
 
-    def in_own_format(self, view: RepositoryView) -> RepositoryView:
+    def with_forge_format(self, view: RepositoryView) -> RepositoryView:
         """Returns the view, in the forge's object format if its own is not decided yet."""
         return view if self._remote is None else view.in_format(self._remote.object_format)
 

@@ -56,7 +56,7 @@ class Pauses:
         self._streaks: LRUCache[tuple[int, bool], _Streak] = LRUCache(_REMEMBERED_MAX)
         self._working: LRUCache[int, bool] = LRUCache(_REMEMBERED_MAX)  # by `_use`
 
-    def refused_s(self, mirror: Mirror) -> float:
+    def withheld_s(self, mirror: Mirror) -> float:
         """Returns the seconds for which the credential is not sent, after repeated 401s.
 
         No reader should wait.
@@ -106,14 +106,14 @@ class Pauses:
         streak.last_at = time.monotonic()
 
     @contextlib.contextmanager
-    def obeying(self, mirror: Mirror) -> Iterator[None]:
+    def with_backoff(self, mirror: Mirror) -> Iterator[None]:
         """Wraps a request: raises SourceFailed during a backoff, and may start one on an error."""
         if left_s := self.left_s(mirror):
             words = f"{mirror.source.host} needs a pause of {math.ceil(left_s)} s more"
             paused = SourceFailed.transient(words)
             paused.status, paused.wait_s = self._ends[_key(mirror)][1], left_s
             raise paused
-        if self.refused_s(mirror):
+        if self.withheld_s(mirror):
             raise _withheld(mirror)
 
         # A reader's own credential has a budget of refusals instead.

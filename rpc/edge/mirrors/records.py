@@ -246,7 +246,7 @@ def inheriting_record(
     )
 
 
-def named_refs(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
+def summarize_skipped(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
     """Returns the first skipped refs with truncated reasons, for `State.left_alone`."""
     return tuple(
         (name.decode(errors="backslashreplace")[:TEXT_CHARACTERS_MAX], why[:TEXT_CHARACTERS_MAX])

@@ -47,7 +47,7 @@ from quorepo.rpc.edge.mirrors.records import (
     MirrorOutcome,
     OwnRefs,
     State,
-    named_refs,
+    summarize_skipped,
 )
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
 from quorepo.rpc.edge.mirrors.sent_files import KnownFiles
@@ -380,7 +380,7 @@ class MirrorRunner:
             paid_until = max(turn.paid_until, now) + turn.pause_s
             turn.paid_until = min(paid_until, now + _BURST * turn.pause_s)
             turn.counter = self._counters.get(turn.mirror.repository_id)
-            run = self._tend if turn.mirror.is_cache and not turn.is_asked else self._take
+            run = self._maintain_cache if turn.mirror.is_cache and not turn.is_asked else self._take
             turn.task = asyncio.create_task(run(turn), name=f"mirror {turn.mirror.path}")
             self._running[turn.mirror.key] = turn
 
@@ -405,15 +405,15 @@ class MirrorRunner:
         left_s = pauses.left_s(turn.mirror)
         if turn.is_asked:
             return folder is not None and 0 < left_s < folder.wait_s
-        return left_s > 0 or pauses.refused_s(turn.mirror) > 0
+        return left_s > 0 or pauses.withheld_s(turn.mirror) > 0
 
-    async def _tend(self, turn: _Turn) -> None:
+    async def _maintain_cache(self, turn: _Turn) -> None:
         """Sweeps or expires the repository of a cache. Never raises."""
         turn.due, mirror = time.monotonic() + max(_TEND_S, self._sweeps_s()), turn.mirror
         with self._surviving("could not sweep a cache", mirror.path):
             try:
                 mirror = self._now(mirror)  # readers have changed its state
-                if await self.caches.tend(mirror) and mirror.overwrite:
+                if await self.caches.sweep(mirror) and mirror.overwrite:
                     async with self.permits.as_owner(mirror):
                         await self._expire_if_unread(self._now(mirror))
             except QuorepoError as error:
@@ -429,7 +429,7 @@ class MirrorRunner:
         result: MirrorOutcome | str  # the text of an error
         retry_after_s = 0.0  # the pause that the other server asks for
         try:
-            with counted_as(turn.caller), self.permits.pauses.obeying(mirror):
+            with counted_as(turn.caller), self.permits.pauses.with_backoff(mirror):
                 result = await self._run_as_owner(mirror)
         except QuorepoError as error:
             result = str(error)
@@ -531,7 +531,7 @@ def _after(state: State, result: MirrorOutcome | str) -> State:
     return replace(
         state,
         is_failing=False,
-        left_alone=named_refs(result.left_alone),
+        left_alone=summarize_skipped(result.left_alone),
         left_alone_count=len(result.left_alone),
         kept=result.kept,
         warning=result.warning[:TEXT_CHARACTERS_MAX],

@@ -45,7 +45,7 @@ class Cache(Protocol):
         Returns the only view and request to answer it from.
         """
 
-    def pass_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
+    def proxy_fetch(self, request: FetchRequest) -> AsyncGenerator[Negotiation | bytes]:
         """Proxies a fetch to the forge when the cache is full: yields the negotiation, then the
         pack's frames.
         """

@@ -26,7 +26,7 @@ def refusal(status):
 
 def is_sent(paused, name):
     """Makes a request that gets 404 if it is sent, which says nothing about the credential."""
-    with pytest.raises(SourceFailed) as failed, paused.obeying(mirror(name)):
+    with pytest.raises(SourceFailed) as failed, paused.with_backoff(mirror(name)):
         raise refusal(404)
     return failed.value.status == 404
 
@@ -43,7 +43,7 @@ def paused(clock):
     """The pauses of a node, just after that of the credential has ended."""
     paused = pauses.Pauses()
     for name in "abc":
-        with contextlib.suppress(SourceFailed), paused.obeying(mirror(name)):
+        with contextlib.suppress(SourceFailed), paused.with_backoff(mirror(name)):
             raise refusal(401)
     assert not is_sent(paused, "d")
     clock.now += pauses._REFUSED_PAUSE_S
@@ -52,7 +52,7 @@ def paused(clock):
 
 @pytest.mark.parametrize("status", [200, 401, 404])
 def test_other_mirrors_await_the_answer_to_the_first(paused, status):
-    with contextlib.suppress(SourceFailed), paused.obeying(mirror("a")):
+    with contextlib.suppress(SourceFailed), paused.with_backoff(mirror("a")):
         sent = [is_sent(paused, name) for name in "bac"]  # a cache's run makes nested requests
         if status != 200:
             raise refusal(status)
@@ -62,6 +62,6 @@ def test_other_mirrors_await_the_answer_to_the_first(paused, status):
 
 
 def test_a_long_run_holds_the_others_up_for_one_pause_at_most(paused, clock):
-    with paused.obeying(mirror("a")):
+    with paused.with_backoff(mirror("a")):
         clock.now += pauses._REFUSED_PAUSE_S
         assert is_sent(paused, "b")
