@@ -320,7 +320,8 @@ class CacheRead:
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
         """Downloads the objects that a fetch needs and the cache lacks.
 
-        Returns the only view and request to answer it from.
+        The fetch must be answered from the returned view and request, which leave out what the
+        forge would not send to this client.
         """
         if self.stand_in:
             raise NoSpace("this cache has no space for another repository")

@@ -59,7 +59,7 @@ class Pauses:
     def withheld_s(self, mirror: Mirror) -> float:
         """Returns the seconds for which the credential is not sent, after repeated 401s.
 
-        No reader should wait.
+        A client's request should fail meanwhile, and not wait.
         """
         return max((one.left_s(_use(mirror)) for one in self._streaks_over(mirror)), default=0)
 
