@@ -20,11 +20,7 @@ from quorepo.rpc.edge.reads.sources import Cache, NoSpace
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.storage.errors import (
-    DamagedPack,
-    NotFound,
-    Unavailable,
-)
+from quorepo.storage.errors import DamagedPack, NotFound, Unavailable
 from quorepo.storage.git.protocol.advertise import (
     RefsView,
     advertise_capabilities_v2,

@@ -23,16 +23,10 @@ from quorepo.rpc.edge.request.reply import Liveness, Reply, write_answer
 from quorepo.rpc.edge.request.request_context import error_to_report, note_failure
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
-from quorepo.storage.errors import (
-    InvalidArgument,
-    QuorepoError,
-    Unauthenticated,
-)
+from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated
 from quorepo.storage.git.builder.base_bundle import bundle_uri_answer
 from quorepo.storage.git.builder.fetch_jobs import ObjectInfos
-from quorepo.storage.git.protocol.advertise import (
-    CAPABILITY_KEEPALIVE,
-)
+from quorepo.storage.git.protocol.advertise import CAPABILITY_KEEPALIVE
 from quorepo.storage.git.protocol.fetch_answer import refusal
 from quorepo.storage.git.protocol.fetch_request import (
     BundleUriRequest,
@@ -125,7 +119,8 @@ class Fetches(FetchParts):
         Raises:
             NotFound: no such repository. Nothing was written to `reply`.
             Unavailable: this node cannot open it now. Nothing was written to `reply`.
-            Unauthenticated: a caller without a credential wants a former tip.
+            Unauthenticated: a caller without a credential wants a former tip, or a cache's forge
+                asks for another credential.
             ConnectionError, CancelledError: the client is gone.
         """
         incoming.expect(self.limits.request_bytes_per_s_min)

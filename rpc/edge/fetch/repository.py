@@ -20,9 +20,7 @@ from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
-from quorepo.storage.errors import (
-    RepositoryNotFound,
-)
+from quorepo.storage.errors import RepositoryNotFound
 from quorepo.storage.git.protocol.fetch_request import (
     FetchRequest,
     LsRefsRequest,

@@ -17,9 +17,7 @@ from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.storage.errors import (
-    Unavailable,
-)
+from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.protocol.advertise import (
     advertise_capabilities_v2,
     advertise_upload_pack_v0,
