@@ -181,7 +181,7 @@ class _Upload:
         copies = self.copies
         while True:
             self.check_majority()
-            close = copies.with_copy(self._is_close)
+            close = copies.expected_holders(self._is_close)
             leader_lags = copies.status().leader in copies.running.keys() - close
             if (copies.is_majority(close) and not leader_lags) or time.monotonic() >= deadline:
                 return
@@ -190,7 +190,7 @@ class _Upload:
     def check_majority(self) -> None:
         """Raises Unavailable if too few streams are left, before the client has sent gigabytes."""
         self.copies.update()
-        if not self.copies.is_majority(self.copies.with_copy()):
+        if not self.copies.is_majority(self.copies.expected_holders()):
             causes = self.copies.causes()
             raise Unavailable(f"no majority takes the LFS file ({causes})", unchanged=True)
 

@@ -170,7 +170,7 @@ class Compactor:
         """Whether this log keeps the oldest segment of a journal that is too long."""
         left_bytes = self._config.compaction_bytes_min // 2
         return extent.journal_segments > 1 and await asyncio.wrap_future(
-            self._host.run_on(group, lambda raft: raft.log.holds_back(left_bytes))
+            self._host.run_on(group, lambda raft: raft.log.pins_old_segments(left_bytes))
         )
 
     async def _cut(

@@ -25,7 +25,7 @@ from pathlib import Path
 from dulwich.repo import Repo
 
 from quorepo.cluster.disk.pending import Pending, describe, revocations_first
-from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
+from quorepo.cluster.disk.stopped_disk import StoppedDisk, locking_data_dir
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.database import finding_damage
 from quorepo.cluster.state.machine import repositories
@@ -82,7 +82,7 @@ def export_node(
     Raises Rejected before it writes anything, and FatalError, sqlite3.Error or OSError later.
     """
     _refuse_folders(data_dir, target)
-    with kept_stopped(data_dir), contextlib.ExitStack() as stack:
+    with locking_data_dir(data_dir), contextlib.ExitStack() as stack:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         # No part of a repository's path ends in ".lock".
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".lock", dir=target)))

@@ -15,7 +15,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorepo.cluster.packs.gate import packs_inside
+from quorepo.cluster.packs.gate import inline_packs_of
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
@@ -32,7 +32,7 @@ _READ_BYTES = 4 * 1024 * 1024
 
 
 @contextlib.contextmanager
-def kept_stopped(data_dir: Path) -> Iterator[None]:
+def locking_data_dir(data_dir: Path) -> Iterator[None]:
     """Locks the data directory so that no node starts on it. Raises Rejected if one runs there."""
     with contextlib.ExitStack() as stack:
         try:
@@ -137,7 +137,7 @@ class StoppedDisk:
             return None
         group, index = self._inline[digest]
         (entry,) = self._read(group, index, index + 1)
-        pack = next(p for p in packs_inside(decode_command(entry.data)) if p.digest == digest)
+        pack = next(p for p in inline_packs_of(decode_command(entry.data)) if p.digest == digest)
         return pack.pack, pack.index
 
     def _replay(self, state: sqlite3.Connection, group: int) -> None:
@@ -155,7 +155,7 @@ class StoppedDisk:
     def _note_packs(self, entries: Sequence[Entry], applied_index: int) -> None:
         for entry in entries:
             if entry.kind == "command" and entry.index <= applied_index:
-                for pack in packs_inside(decode_command(entry.data)):
+                for pack in inline_packs_of(decode_command(entry.data)):
                     self._inline[pack.digest] = entry.group, entry.index
 
     def left_out(self) -> Iterator[Entry]:

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 
-class Mark(NamedTuple):
+class EntryStamp(NamedTuple):
     """Identifies the log entry at an index by its term and timestamp."""
 
     term: int | None  # None: unknown
@@ -25,13 +25,13 @@ class Mark(NamedTuple):
     is_change: bool = False  # anything but a no-op
     is_exact: bool = True  # otherwise the time is the log time there, which may be later
 
-    def contradicts(self, other: Mark) -> bool:
+    def contradicts(self, other: EntryStamp) -> bool:
         """Returns whether the two are certainly different entries, by their terms or timestamps."""
         if None not in (self.term, other.term) and self.term != other.term:
             return True
         return self.is_exact and other.is_exact and self.time_ms != other.time_ms
 
-    def confirms(self, other: Mark) -> bool:
+    def confirms(self, other: EntryStamp) -> bool:
         """Returns whether the two are known to be the same entry: equal timestamps, and no
         contradiction.
         """
@@ -40,10 +40,10 @@ class Mark(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Trail:
+class LogSummary:
     """A summary of one group's log on a disk or in the archive: each entry's term and timestamp."""
 
-    marks: Mapping[int, Mark]  # by index
+    marks: Mapping[int, EntryStamp]  # by index
     certain_index: int  # the entries up to here are known to be committed
 
     @property
@@ -59,16 +59,16 @@ class Trail:
         """The latest timestamp of any entry, in Unix ms."""
         return max((mark.time_ms for mark in self.marks.values()), default=0)
 
-    def before(self, index: int) -> Trail:
+    def before(self, index: int) -> LogSummary:
         """Returns the summary without the entries from `index` on."""
         marks = {at: mark for at, mark in self.marks.items() if at < index}
-        return Trail(marks, min(self.certain_index, index - 1))
+        return LogSummary(marks, min(self.certain_index, index - 1))
 
     def has_changes_from(self, index: int) -> bool:
         """Returns whether any entry from `index` on is more than a no-op."""
         return any(mark.is_change for at, mark in self.marks.items() if at >= index)
 
-    def is_behind(self, other: Trail) -> bool:
+    def is_behind(self, other: LogSummary) -> bool:
         """Returns whether `other`, which has not diverged from this log, is newer (Raft 5.4.1) by
         more than no-ops.
 
@@ -109,7 +109,7 @@ class Comparison(NamedTuple):
     shared_ms: int = 0  # the time of the last entry that is known to be in both
 
 
-def compare(one: Trail, other: Trail, *, may_be_restored: bool) -> Comparison:
+def compare(one: LogSummary, other: LogSummary, *, may_be_restored: bool) -> Comparison:
     """Compares two logs. If their disks `may_be_restored`, a replaced change may have been
     acknowledged by a majority that has forgotten it, so it counts as another history."""
     shared_index, shared_ms = 0, 0
@@ -127,7 +127,9 @@ def compare(one: Trail, other: Trail, *, may_be_restored: bool) -> Comparison:
     return Comparison(Relation.SAME if is_same else Relation.UNKNOWN, 0, shared_ms)
 
 
-def _after_conflict(one: Trail, other: Trail, index: int, *, may_be_restored: bool) -> Relation:
+def _after_conflict(
+    one: LogSummary, other: LogSummary, index: int, *, may_be_restored: bool
+) -> Relation:
     """Returns whether Raft itself can have left two logs that differ from `index` on."""
     older, newer = sorted((one, other), key=lambda trail: trail.last_term)
     if (

@@ -22,7 +22,7 @@ from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_
 from quorepo.cluster.disk.pending import PathOf, Pending, describe
 from quorepo.cluster.disk.stopped_disk import copy_without_packs
 from quorepo.cluster.groups import GROUP_DIRECTORY
-from quorepo.cluster.members.histories import Mark, Trail
+from quorepo.cluster.members.histories import EntryStamp, LogSummary
 from quorepo.cluster.raft.entries import (
     decode_configuration,
     decode_entry,
@@ -72,7 +72,7 @@ class Survivor:
     members: tuple[str, ...] = ()  # the replica ids in the applied and all later configurations
     refused: str = ""  # why its peers refused this disk as an older copy; empty: they did not
     # By group. They are large, and not saved with the progress of a recovery.
-    trails: Mapping[int, Trail] = dataclasses.field(default_factory=dict, repr=False)
+    trails: Mapping[int, LogSummary] = dataclasses.field(default_factory=dict, repr=False)
 
     @property
     def access_as_of_ms(self) -> int:
@@ -197,7 +197,7 @@ async def inspect_disk(
         repositories = _repositories(disk, groups, path_of)
         timeline = max(s.read("reading", current_timeline) for s in disk.stores.values())
         configurations = [_configurations(disk, identity, group) for group in groups]
-        trails = {group: _trail(disk, group) for group in groups}
+        trails = {group: _log_summary(disk, group) for group in groups}
 
     others = {r.replica_id: r.peer_address for each in configurations for r in each[-1].replicas}
     members = {r.replica_id for each in configurations for one in each for r in one.replicas}
@@ -284,19 +284,21 @@ def _entries(disk: NodeDisk, group: int, start: int) -> Iterator[tuple[int, int,
             index = at + 1
 
 
-def _trail(disk: NodeDisk, group: int) -> Trail:
-    store, marks = disk.stores[group], dict[int, Mark]()
+def _log_summary(disk: NodeDisk, group: int) -> LogSummary:
+    store, marks = disk.stores[group], dict[int, EntryStamp]()
     for record in _entries(disk, group, 1):
         entry = decode_entry(group, *record)
         # After a snapshot or a recovery, a no-op stands in for the entry that the state ends with.
         is_stand_in = not marks and entry.kind == "noop" and entry.index > 1
-        mark = Mark(entry.term, entry.time_ms, entry.kind != "noop", is_exact=not is_stand_in)
+        mark = EntryStamp(entry.term, entry.time_ms, entry.kind != "noop", is_exact=not is_stand_in)
         marks[entry.index] = mark
 
     applied = marks.get(store.applied_index)
     if store.applied_index and not (applied and applied.is_exact):
-        marks[store.applied_index] = Mark(store.applied_term, store.log_time_ms, is_exact=False)
-    return Trail(marks, store.applied_index)
+        marks[store.applied_index] = EntryStamp(
+            store.applied_term, store.log_time_ms, is_exact=False
+        )
+    return LogSummary(marks, store.applied_index)
 
 
 def _configurations(

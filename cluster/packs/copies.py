@@ -71,7 +71,7 @@ class Copies:
 
     def start_missing(self) -> None:
         """Starts a copy to each replica that neither has the file nor is getting it."""
-        covered = self.with_copy()
+        covered = self.expected_holders()
         for replica in self.status().configuration.replicas:
             if replica.stores_packs and replica.replica_id not in covered:
                 self.start(replica, self.send)
@@ -81,7 +81,7 @@ class Copies:
         voters = [r.replica_id for r in self.status().configuration.replicas if r.votes]
         return 2 * sum(voter in replicas for voter in voters) > len(voters)
 
-    def is_enough(self, replicas: Collection[str]) -> bool:
+    def is_majority_with_leader(self, replicas: Collection[str]) -> bool:
         """Returns whether the replicas include both a majority of the voters and the leader."""
         return self.status().leader in replicas and self.is_majority(replicas)
 
@@ -89,12 +89,14 @@ class Copies:
         """Returns whether the running transfers can still reach a majority or, once a majority has
         the file, the leader too.
         """
-        coming = self.with_copy(lambda progress: progress.is_alive or progress.is_narrow)
+        coming = self.expected_holders(lambda progress: progress.is_alive or progress.is_narrow)
         if self.status().leader is None and any(
             c.progress.is_narrow for c in self.running.values()
         ):
             return self.is_majority(coming)  # a full link can hide the leader for some seconds
-        return (self.is_enough if self.is_majority(self.holders) else self.is_majority)(coming)
+        return (
+            self.is_majority_with_leader if self.is_majority(self.holders) else self.is_majority
+        )(coming)
 
     async def to_majority(self, timeout_s: float, waiting: Callable[[], None]) -> Sequence[str]:
         """Copies the file until the leader and a majority have it; returns and raises as `result`.
@@ -102,7 +104,7 @@ class Copies:
         `timeout_s` ends the retries, but no copy that makes progress. Calls `waiting()` often.
         """
         self._advanced_at = time.monotonic()
-        while not self.is_enough(self.holders):
+        while not self.is_majority_with_leader(self.holders):
             if time.monotonic() < self._advanced_at + timeout_s:
                 self.start_missing()
             elif not self.may_succeed():
@@ -121,7 +123,7 @@ class Copies:
         """Returns the nodes that hold the file. Raises Unavailable if they are not enough."""
         status = self.status()
         replicas = status.configuration.replicas
-        if self.is_enough(self.holders):
+        if self.is_majority_with_leader(self.holders):
             return sorted(r.node for r in replicas if r.replica_id in self.holders)
         held = [r.replica_id in self.holders for r in replicas if r.votes]
         lead = "no leader is known" if status.leader is None else "the leader may lack it"
@@ -214,7 +216,7 @@ class Copies:
         near_s = min(_NEAR_S, max(trips_s.values(), default=0) / _FAR_FACTOR)
         return [one for one, trip_s in trips_s.items() if trip_s >= near_s]
 
-    def with_copy(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
+    def expected_holders(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
         """Returns the replicas that have the file, those whose transfer satisfies `counts`, and
         those that will pull it from them.
         """

@@ -55,7 +55,7 @@ class PackLimits:
     drain_bytes_max: int = 64 * 1024 * 1024  # read and thrown away of a pack that is not wanted
     threads: int = 8  # mostly waiting in fsync
 
-    def silence_s_for(self, header: peer_pb2.PackHeader) -> float:
+    def idle_timeout_s_for(self, header: peer_pb2.PackHeader) -> float:
         """Returns the idle timeout for the transfer of this pack, which grows with its size."""
         size = header.pack_bytes + header.index_bytes
         return self.silence_s + size / self.checked_bytes_per_s_min

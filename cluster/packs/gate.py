@@ -88,7 +88,7 @@ def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"")
     return PackNeed(repository_id, lfs_name(file.oid), b"", file.size, 0, request_id)
 
 
-def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
+def inline_packs_of(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
     """Returns the packs whose bytes are inline in the command."""
     return [pack for pack in pushed_packs(command) if pack.encoding == log_pb2.PACK_ENCODING_INLINE]
 
@@ -158,7 +158,7 @@ class StagedPackGate:
                 f"{self._level}: start a newer quorepo on this node",
                 exit_code=FatalError.EXIT_CONFIG,
             )
-        for pack in packs_inside(command):
+        for pack in inline_packs_of(command):
             self._held.expect(group, pack.digest)
         needs = [
             n for n in pack_needs(command) if not self._held.has(group, n.digest, n.repository_id)
@@ -256,7 +256,7 @@ class StagedPackGate:
             # may only be about to apply that push, and all writes would wait for the whole pause.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_REFUSED_INTERVAL_S):
-                    await checks.until_overtaken(group, replacement)
+                    await checks.wait_until_outdated(group, replacement)
             return
         self.packs_arrived(group)
 

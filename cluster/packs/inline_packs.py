@@ -20,7 +20,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from quorepo.cluster.packs.gate import packs_inside
+from quorepo.cluster.packs.gate import inline_packs_of
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal, index_of
 from quorepo.cluster.state.database import fatal_from_os
@@ -130,7 +130,7 @@ def _packs_of(data: bytes) -> Iterator[tuple[str, log_pb2.PackAddition]]:
     """The packs that an entry brings, with their repository."""
     if len(data) >= _ENTRY_BYTES_MIN and is_command(data):
         command = log_pb2.Command.FromString(payload_of(data))
-        for pack in packs_inside(command):
+        for pack in inline_packs_of(command):
             yield command_scope(command), pack
 
 
@@ -169,13 +169,13 @@ def _ending_on_failure(doing: str) -> Iterator[None]:
         raise fatal_from_os(error, doing) from error
 
 
-def without_bytes(command: log_pb2.Command) -> tuple[log_pb2.Command, Mapping[bytes, bytes]]:
+def split_inline_packs(command: log_pb2.Command) -> tuple[log_pb2.Command, Mapping[bytes, bytes]]:
     """Returns a copy of the command without its packs' bytes, and those bytes by digest. Each value
     is a pack followed by its index."""
     plain = log_pb2.Command()
     plain.CopyFrom(command)
     taken = {}
-    for pack in packs_inside(plain):
+    for pack in inline_packs_of(plain):
         taken[pack.digest] = pack.pack + pack.index
         pack.encoding = log_pb2.PACK_ENCODING_FILE
         pack.ClearField("pack")

@@ -464,14 +464,14 @@ class PackReceiver:
         """Takes in the rest of a pack, and its derived files before apply can move the pack."""
         derived = IncomingDerived(layout_of(self._layouts, header.group))
         watchdog = self._links.watchdog(
-            sender, math.inf if header.growing else self._limits.silence_s_for(header)
+            sender, math.inf if header.growing else self._limits.idle_timeout_s_for(header)
         )
         try:
             async for message in watchdog.each(messages):
                 if isinstance(message, peer_pb2.StagePackRequest) and message.grown:
                     incoming.is_grown, watchdog.silent_s_max = (
                         True,
-                        self._limits.silence_s_for(header),
+                        self._limits.idle_timeout_s_for(header),
                     )
                     # This message queued behind megabytes, so a fetch may have stopped waiting.
                     self._interrupt_fetch(header, header.pack_bytes // 2)

@@ -156,7 +156,7 @@ class ReplacementChecks:
         # A verdict with all packs outlives their eviction.
         return key in self._passed or (group, key[1], ()) in self._passed
 
-    async def until_overtaken(self, group: int, body: Replacement) -> None:
+    async def wait_until_outdated(self, group: int, body: Replacement) -> None:
         """Waits until the repository has changed since a prune was computed, so that apply will
         reject the prune.
 

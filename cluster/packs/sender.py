@@ -114,7 +114,9 @@ class PackSender:
         progress: Progress,
         is_grown: Callable[[], bool] = lambda: False,
     ) -> peer_pb2.StagePackResponse:
-        wait = self._links.watchdog(peer.node, self._limits.silence_s_for(header), progress).wait
+        wait = self._links.watchdog(
+            peer.node, self._limits.idle_timeout_s_for(header), progress
+        ).wait
         with _calling(peer, self._links.stub(peer).StagePack(timeout=TRANSFER_S_MAX)) as call:
             enough = asyncio.ensure_future(call.initial_metadata())  # see `PackReceiver._drain`
             try:
@@ -167,7 +169,7 @@ class PackSender:
             peer, self._links.stub(peer).PullPack(request, timeout=TRANSFER_S_MAX)
         ) as call:
             async for _ in self._links.watchdog(
-                peer.node, self._limits.silence_s_for(header), progress
+                peer.node, self._limits.idle_timeout_s_for(header), progress
             ).each(call):
                 pass
             if await call.code() is not grpc.StatusCode.OK:

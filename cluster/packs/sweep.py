@@ -48,7 +48,7 @@ from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.gate import pack_needs, packs_inside
+from quorepo.cluster.packs.gate import inline_packs_of, pack_needs
 from quorepo.cluster.raft.entries import decode_entry, is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
@@ -321,7 +321,7 @@ class Sweeper:
         # lacks. A routine eviction must not force that member to install a snapshot.
         pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
         digests = {digest for item in found for digest in item.digests}
-        if await self.cut_behind(group, digests, pin):
+        if await self.compact_log_past(group, digests, pin):
             self._note_wait(group, "a member that is down or behind")
         async with self._locks[group]:
             found = await read(query)
@@ -402,13 +402,15 @@ class Sweeper:
             )
         return removed, True
 
-    async def cut_behind(self, group: int, digests: set[bytes], pin: int | None = None) -> bool:
+    async def compact_log_past(
+        self, group: int, digests: set[bytes], pin: int | None = None
+    ) -> bool:
         """Compacts the log through the last entry that adds one of the packs, but keeps the entries
         from index `pin` on.
 
         Returns whether `pin` has kept such an entry.
         """
-        named, _ = await self.named_by_log(group)
+        named, _ = await self.packs_in_log(group)
         if last := max((named.get(digest, 0) for digest in digests), default=0):
             await self._cut_log(group, min(last + 1, pin or last + 1))
         return pin is not None and pin <= last
@@ -419,7 +421,7 @@ class Sweeper:
         """Releases the packs that neither the log nor a snapshot needs: removes them from
         `DurablePacks`, and returns them.
 
-        The caller holds the group's lock, and has just asked `named_by_log`.
+        The caller holds the group's lock, and has just asked `packs_in_log`.
         """
         free = digests - named.keys() - self._sent(group)
         found = [_Found("stored", frozenset({one})) for one in free]
@@ -431,7 +433,7 @@ class Sweeper:
     async def _sweep_found(self, group: int, found: list[_Found]) -> int:
         """Removes the files that neither the log nor a snapshot needs, page by page."""
         layout, store = self._layouts[group], self._stores[group]
-        named, scanned = await self.named_by_log(group)
+        named, scanned = await self.packs_in_log(group)
         kept = named.keys() | self._wanted(group) | self._sent(group)
         found = await asyncio.to_thread(_without, found, kept)
         retired = [one for item in found if item.kind == "retired pack" for one in item.digests]
@@ -451,7 +453,7 @@ class Sweeper:
 
         removed = 0
         for start in range(0, len(found), _PAGE_ITEMS):
-            named, scanned = await self.named_by_log(group, scanned)
+            named, scanned = await self.packs_in_log(group, scanned)
             kept.update(named)
             page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
@@ -550,7 +552,7 @@ class Sweeper:
 
     # ---- finding the packs that the log references; on the Raft thread, in small steps
 
-    async def named_by_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
+    async def packs_in_log(self, group: int, scanned: int = 0) -> tuple[dict[bytes, int], int]:
         """Finds the packs that the log's entries after index `scanned` refer to.
 
         Returns the packs that its entries add, each with its last index, and the last index read.
@@ -715,7 +717,7 @@ def _named_in(records: Sequence[LogEntry]) -> dict[bytes, int]:
         if index > 1 and is_command(data):
             command = decode_command(payload_of(data))
             named.update((need.digest, index) for need in pack_needs(command))
-            named.update((pack.digest, index) for pack in packs_inside(command))
+            named.update((pack.digest, index) for pack in inline_packs_of(command))
     return named
 
 

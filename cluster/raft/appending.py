@@ -77,7 +77,7 @@ class Appending:
             or message["commit_index"] != engine.commit_index
             or not index == engine.log.last_index == engine.log.durable_index
             or message["prev_log_term"] != engine.log.last_term
-            or engine.log.has_another(previous_entry(message))
+            or engine.log.has_conflicting_entry(previous_entry(message))
             or engine.leader != node
             or engine.state != FOLLOWER
             or engine.installing

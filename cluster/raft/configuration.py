@@ -67,7 +67,7 @@ def voters_of(configuration: log_pb2.Configuration) -> frozenset[str]:
     return frozenset(r.replica_id for r in configuration.replicas if r.votes)
 
 
-def describe_change(
+def why_change_is_unsafe(
     current: log_pb2.Configuration, proposed: log_pb2.Configuration, leader: str
 ) -> str:
     """Returns why changing the configuration to `proposed` is unsafe, or "" if it is safe.

@@ -7,7 +7,7 @@ pysyncobj's defects in cluster/raft/DESIGN.md. The overrides reach the parts thr
 These pieces of pysyncobj run unchanged: the tick (`_onTick`), the start of an election, the commit
 rule, the step-down of a leader without a majority, and the command queue.
 
-Before each tick, `present_decisions` sets pysyncobj's deadlines to "passed" or "never" by our
+Before each tick, `set_engine_timers` sets pysyncobj's deadlines to "passed" or "never" by our
 clock. So pysyncobj's own clock and random numbers decide nothing, and a simulator need not replace
 them.
 """
@@ -96,7 +96,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
         """Does nothing, because the host's transport outlives the groups."""
 
 
-class NothingToPoll:
+class NullPoller:
     """Replaces pysyncobj's poller: the engine has no sockets, and the host does the waiting."""
 
     def poll(self, timeout: float) -> None:
@@ -183,7 +183,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         super().__init__(
             self.me, [], self._syncobj_conf(config), nodeClass=Node, transport=transport
         )
-        self._poller = NothingToPoll()
+        self._poller = NullPoller()
         self._begin_from_log(start.applied_index)
 
     def _syncobj_conf(self, config: RaftConfig) -> SyncObjConf:
@@ -300,7 +300,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         low, high = self.config.election_timeout_s_min, self.config.election_timeout_s_max
         return self.rng.uniform(low, high)
 
-    def present_decisions(self) -> None:
+    def set_engine_timers(self) -> None:
         """Sets each of pysyncobj's timers to "expired" or "never" before its tick, so that our
         clock decides when they fire.
         """

@@ -268,8 +268,8 @@ class RaftGroup:
         self._connection_changes += 1
         self.replication.reprobe(node)
         if node == engine.leader:
-            self.commands.forwards_unanswered()
-            self.reads.reads_unanswered()
+            self.commands.abort_forwarded()
+            self.reads.requeue_unanswered_reads()
         self.elections.note_leader_lost(node)
 
     def applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
@@ -325,7 +325,7 @@ class RaftGroup:
         self._advance_transfer()
         self.membership.forget_removed()
         self.elections.decide_election()
-        engine.present_decisions()
+        engine.set_engine_timers()
         term = engine.current_term
         engine.doTick(0.0)
         if engine.current_term != term:
@@ -412,7 +412,7 @@ class RaftGroup:
             self.promises.note_acknowledged()
             self.reverts.note_leadership_lost()
             self.elections.leadership_lost()
-            self.reads.reads_of_lost_leadership()
+            self.reads.refuse_pending_reads()
             self.commands.leaving = False
 
     def _note_leadership(self) -> None:
@@ -424,8 +424,8 @@ class RaftGroup:
             if engine.leader and not (self._won and self._won[0].term == engine.current_term):
                 won = Election(engine.current_term, engine.leader.id, engine.clock_ms())
                 self._won = (won, *self._won)[:ELECTIONS_KEPT]
-            self.commands.forwards_unanswered()
-            self.reads.reads_unanswered()
+            self.commands.abort_forwarded()
+            self.reads.requeue_unanswered_reads()
         if engine.leader is not None and self._leader_waits:
             for wait in self._leader_waits:
                 if not wait.done:

@@ -111,7 +111,7 @@ class GroupLog:
             checksum = self._checksums[index] = 0 if is_unknown else checksum_of(data)
         return checksum
 
-    def has_another(self, entry: EntryId) -> bool:
+    def has_conflicting_entry(self, entry: EntryId) -> bool:
         """Returns whether the log has this index and term with a different checksum."""
         if not entry.checksum or self._journal.term_at(self._group, entry.index) != entry.term:
             return False
@@ -175,7 +175,7 @@ class GroupLog:
     def first_within(self, bytes_max: int) -> int:
         """Returns the index at which to compact the log so that at most `bytes_max` of it remain.
 
-        If `holds_back` is true, the index is also late enough to free the old segments.
+        If `pins_old_segments` is true, the index is also late enough to free the old segments.
         """
         first = self._journal.first_within(self._group, bytes_max)
         return max(first, self._first_to_keep(bytes_max))
@@ -184,7 +184,7 @@ class GroupLog:
         """Returns whether the entries from `start` on take more than `bytes_max`."""
         return self._journal.exceeds(self._group, start, bytes_max)
 
-    def holds_back(self, bytes_max: int) -> bool:
+    def pins_old_segments(self, bytes_max: int) -> bool:
         """Returns whether this log keeps old journal segments from being deleted, and should be
         compacted to `bytes_max`.
         """
@@ -193,7 +193,11 @@ class GroupLog:
     def _first_to_keep(self, bytes_max: int) -> int:
         journal_bytes, _ = self._journal.extent()
         too_long = journal_bytes > _JOURNAL_LOGS * bytes_max
-        return self._journal.first_copied(self._group) if too_long else self.first_index
+        return (
+            self._journal.index_freeing_oldest_segment(self._group)
+            if too_long
+            else self.first_index
+        )
 
     def wipe(self, index: int) -> dict[int, int]:
         """Prepares to erase the already compacted entries before `index` from the disk; see

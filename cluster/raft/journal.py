@@ -335,7 +335,7 @@ class Journal:
         """Returns whether the group's entries from `start` on take more than `bytes_max`."""
         return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
 
-    def first_copied(self, group: int) -> int:
+    def index_freeing_oldest_segment(self, group: int) -> int:
         """Returns the index at which to compact a non-empty log, to free the oldest segment."""
         log, oldest = self._logs[group], min(self._segments)
         is_old = log.segment_of(log.first_index) == oldest != self._writer.segment.header.number
@@ -359,7 +359,7 @@ class Journal:
             self._writer.write_batch()
         for log in self._unsynced.values():
             log.durable_index = log.last_index
-            log.forget_beyond(self._cache_bytes_max)
+            log.trim_cache(self._cache_bytes_max)
         self._unsynced.clear()
         if self._writer.written_bytes >= self._segment_bytes_max:
             self._begin_segment()

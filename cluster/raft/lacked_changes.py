@@ -46,7 +46,7 @@ def list_changes(engine: Engine, after: int, up_to: int) -> tuple[dict[str, int]
     return changes, index_of(entries[-1])
 
 
-class LackedChanges:
+class UnappliedChanges:
     """Tracks which scopes (repositories) are changed by committed entries that this replica has not
     applied yet.
     """

@@ -161,7 +161,7 @@ class LogIndex:
         self._cache[index] = data
         self._cached_bytes += len(data) + _CACHED_ENTRY_OVERHEAD_BYTES
 
-    def forget_beyond(self, cached_bytes_max: int) -> None:
+    def trim_cache(self, cached_bytes_max: int) -> None:
         """Evicts the oldest entries until the cache fits in `cached_bytes_max`.
 
         All cached entries must already be written to a file.

@@ -29,7 +29,7 @@ class Promised:
     acked: tuple[int, int] = (0, 0)
     committed: int = 0
 
-    def and_also(self, other: Promised) -> Promised:
+    def merged_with(self, other: Promised) -> Promised:
         """Returns the field-wise maximum of two records of a replica's acknowledged term and
         entries.
         """
@@ -70,7 +70,7 @@ class Promises:
         """Notes that `node` has stored `term` durably."""
         known = self._promised.get(node)
         if known is None or known.term < term:
-            self._promised[node] = (known or Promised()).and_also(Promised(term=term))
+            self._promised[node] = (known or Promised()).merged_with(Promised(term=term))
 
     def note_acknowledged(self) -> None:
         """Keeps the followers' acknowledgements when this replica stops leading."""
@@ -87,6 +87,6 @@ class Promises:
         if not index:
             return promised
         acked = (self._led_term, index)
-        return promised.and_also(
+        return promised.merged_with(
             Promised(self._led_term, acked, min(index, self._engine.commit_index))
         )

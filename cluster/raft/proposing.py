@@ -296,7 +296,7 @@ class Commands:
             else:
                 del self._waiting[attempt.index]
 
-    def forwards_unanswered(self) -> None:
+    def abort_forwarded(self) -> None:
         """Fails the forwarded proposals with an unknown outcome, because the leader changed or its
         connection broke.
         """

@@ -37,7 +37,7 @@ from collections.abc import Container, Iterable
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
-from quorepo.cluster.raft.lacked_changes import LackedChanges, Lag, list_changes
+from quorepo.cluster.raft.lacked_changes import Lag, UnappliedChanges, list_changes
 from quorepo.cluster.raft.messages import (
     LeadershipPing,
     LeadershipPong,
@@ -139,7 +139,7 @@ class ReadIndex:
         self._new_reads_at = -math.inf  # not to be asked before
         self._sent: dict[int, SentRequest] = {}  # by id
         self._highest_read_index = 0  # that any leader has returned
-        self._lacked = LackedChanges(engine)
+        self._lacked = UnappliedChanges(engine)
         self._quick: set[Node] = set()  # leader: the voters that confirmed the last round
         self._requests: list[ReadRequest] = []  # leader: not yet in a round
         self._rounds: collections.OrderedDict[int, Round] = collections.OrderedDict()
@@ -225,7 +225,7 @@ class ReadIndex:
             else:
                 self._send_request(read_id, sent)
 
-    def reads_unanswered(self) -> None:
+    def requeue_unanswered_reads(self) -> None:
         """Requeues the unanswered reads, because the leader changed or its connection broke."""
         for sent in self._sent.values():
             self._new_reads.extend(sent.reads)
@@ -395,7 +395,7 @@ class ReadIndex:
         else:
             self._new_reads.extend(request.reads)
 
-    def reads_of_lost_leadership(self) -> None:
+    def refuse_pending_reads(self) -> None:
         """Refuses all open requests, because this replica has stopped leading."""
         requests = [request for round_ in self._rounds.values() for request in round_.requests]
         requests += self._requests

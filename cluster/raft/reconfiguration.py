@@ -10,7 +10,7 @@ import dataclasses
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.raft.configuration import describe_change
+from quorepo.cluster.raft.configuration import why_change_is_unsafe
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import decode_configuration, is_configuration
 from quorepo.cluster.raft.replication import Replication
@@ -143,7 +143,7 @@ class Membership:
         if engine.history.current_index > engine.commit_index:
             return "the previous change is not committed yet"
         current = engine.history.current
-        if why := describe_change(current, proposed, engine.me.id):
+        if why := why_change_is_unsafe(current, proposed, engine.me.id):
             return why
         return self._why_not_ready(current, proposed)
 

@@ -85,7 +85,7 @@ class Reverts:
 
         is_leading = engine.is_leader and entry.term == engine.current_term
         last_written = engine.log.last_index if is_leading else self._last_written.get(entry.term)
-        differs = engine.log.has_another(entry)
+        differs = engine.log.has_conflicting_entry(entry)
         if last_written is not None and (differs or entry.index > last_written):
             raise Reverted(
                 f"it has forgotten entry {entry.index} of group {engine.group}, which it wrote as "

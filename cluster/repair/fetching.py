@@ -9,7 +9,7 @@ import logging
 from collections.abc import Sequence
 
 from quorepo.cluster.repair.record import DamageRecord, save_record
-from quorepo.cluster.repair.verdicts import Peer, can_do_without
+from quorepo.cluster.repair.verdicts import Peer, may_stop_node
 from quorepo.cluster.snapshot.download import SnapshotDownload
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull
@@ -27,7 +27,7 @@ async def stop_if_recurring(
     damage, repair = record.damage, record.repair
     if damage is None or repair is None or repair.has_stopped_node or not repair.is_recent:
         return
-    if not can_do_without(node, __version__, peers):
+    if not may_stop_node(node, __version__, peers):
         return
 
     repair.has_stopped_node = True

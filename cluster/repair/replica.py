@@ -108,7 +108,7 @@ class Replica:
         return self.is_in_service and self.apply.failure(self.group) is None
 
     @property
-    def may_pass_again(self) -> bool:
+    def may_clear_damage(self) -> bool:
         """Whether the state is marked as damaged, but a successful full check would clear the mark.
 
         No check finds the rows that were outvoted, or what stopped apply. And sums that were
@@ -148,14 +148,14 @@ class Replica:
             await self.set_in_service(False)
         await self.save()
 
-    async def mark_passed_again(self, epoch: tuple[int, int]) -> None:
+    async def clear_damage_after_check(self, epoch: tuple[int, int]) -> None:
         """Clears the damage mark after a successful full check in this `epoch`, and records that as
         a repair.
 
         Apply may have used a wrong value meanwhile, so the voters must confirm the state again.
         """
         async with self._lock:
-            if epoch != self.epoch or not self.may_pass_again:
+            if epoch != self.epoch or not self.may_clear_damage:
                 return
             await asyncio.to_thread(self.store.set_trust, Trust.UNCONFIRMED)
             is_busy = self.is_repairing or self.is_recounting

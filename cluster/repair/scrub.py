@@ -115,7 +115,7 @@ class StateScrub:
     async def _pass(self, *, with_structure: bool, is_urgent: bool) -> None:
         """Checks the state once, and marks the replica as damaged, or as no longer damaged."""
         replica = self._replica
-        while (damage := replica.damage) is None or replica.may_pass_again:
+        while (damage := replica.damage) is None or replica.may_clear_damage:
             store, epoch = replica.store, replica.epoch
             with_structure |= damage is not None
             try:
@@ -134,7 +134,7 @@ class StateScrub:
                 await asyncio.sleep(_POLL_S)
             else:
                 if damage is not None:
-                    await replica.mark_passed_again(epoch)
+                    await replica.clear_damage_after_check(epoch)
                 return
 
 

@@ -112,7 +112,7 @@ def _switch(layout: GroupLayout, record: DamageRecord, damage: Damage) -> bool:
 
     # The pack repair fetches what has vanished since the download.
     present = packs_anywhere(layout)
-    staged.put_into_force(lost={pack.digest for pack in staged.packs()} - present)
+    staged.activate(lost={pack.digest for pack in staged.packs()} - present)
     return True
 
 

@@ -163,7 +163,7 @@ def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str])
     return sorted(sound, key=lambda peer: -peer.state(group).applied_index)
 
 
-def can_do_without(node: str, version: str, peers: Sequence[Peer]) -> bool:
+def may_stop_node(node: str, version: str, peers: Sequence[Peer]) -> bool:
     """Returns whether a node with recurring damage may be stopped: all other voters are healthy,
     serving, on the same version, and a majority.
 

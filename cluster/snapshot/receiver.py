@@ -7,7 +7,7 @@ A group switches in this order, so that no other work interferes:
 
     engine    begin_install     takes no entries, hands nothing over; heartbeats continue
     apply     pause             the batch in hand ends, what is queued is forgotten
-    here      put_into_force    packs, then the next generation of the state
+    here      activate          packs, then the next generation of the state
     apply     resume            with the new state
     engine    finish_install    the log restarts after the snapshot; the leader is told
 """
@@ -139,7 +139,7 @@ class SnapshotReceiver(SnapshotDownload):
         """Returns whether a snapshot of the group is on its way."""
         return group in self._running
 
-    def lasting_error(self, group: int) -> str:
+    def persistent_error(self, group: int) -> str:
         """Returns the last error if the group needs a snapshot, and its attempts keep failing."""
         failures = self._open_failures(group)
         return failures.last_error if failures.attempts >= _FAILURES_REPORTED else ""
@@ -293,6 +293,6 @@ class SnapshotReceiver(SnapshotDownload):
         self._apply.pause(group)
         with self._apply.between_batches(group):  # a load may be making the same folder
             self._stores[group].close()
-            staged.put_into_force(lost)
+            staged.activate(lost)
             self._stores[group] = StateStore.open(self._layouts[group])
         self._apply.resume(group)

@@ -205,7 +205,7 @@ class StagedSnapshot:
             self.discard()
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error
 
-    def put_into_force(self, lost: Container[bytes] = ()) -> None:
+    def activate(self, lost: Container[bytes] = ()) -> None:
         """Activates the snapshot: moves its packs into their repositories, and installs its
         database as the next generation.
 

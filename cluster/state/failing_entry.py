@@ -74,7 +74,7 @@ def may_be_a_bug(error: BaseException) -> bool:
 
 
 @contextlib.contextmanager
-def blaming(state: sqlite3.Connection, entry: Entry) -> Iterator[None]:
+def attributing_bugs_to(state: sqlite3.Connection, entry: Entry) -> Iterator[None]:
     """Converts a bug's exception into FailingEntry; the `with` block must apply only `entry` to
     `state`.
     """
@@ -104,7 +104,7 @@ def replay_entries(state: sqlite3.Connection, entries: Sequence[Entry]) -> None:
             raise
 
     for entry in entries:
-        with blaming(state, entry):
+        with attributing_bugs_to(state, entry):
             _apply_all_or_none(state, [entry])
 
 

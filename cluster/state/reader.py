@@ -205,7 +205,7 @@ class StateReader:
             check_history(connection, "ref_changes", repository_id, after_counter, *until)
         return [RefChangeRow._make(row) for row in rows]
 
-    def named_since(
+    def recent_moves_from(
         self, repository_id: str, oids: Collection[bytes] | None, age_ms: int, since_ms: int
     ) -> list[tuple[bytes, bytes]]:
         """Returns (ref, object id) for the refs that moved away from one of `oids` in the last

@@ -41,7 +41,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
     finding_damage,
 )
-from quorepo.cluster.state.failing_entry import blaming, may_be_a_bug
+from quorepo.cluster.state.failing_entry import attributing_bugs_to, may_be_a_bug
 from quorepo.cluster.state.generations import (
     Origin,
     create_first,
@@ -372,7 +372,7 @@ class StateStore:
             if may_be_a_bug(error):
                 with self._rolled_back():
                     for entry in entries:
-                        with blaming(self._connection, entry):
+                        with attributing_bugs_to(self._connection, entry):
                             apply_entries(self._connection, [entry])
             raise
 

@@ -53,7 +53,7 @@ class ForeignArchive(StoreFails):
     """
 
 
-class Unstored(NamedTuple):
+class PendingUpload(NamedTuple):
     """A file that awaits upload to the tier, a repository that has it, and its possible paths."""
 
     file: log_pb2.PackAddition
@@ -70,7 +70,7 @@ class Stores(Protocol):
     def claim(self, cluster_id: str) -> bytes:
         """Creates a tier id in an empty store, and returns it. A retry returns the same id."""
 
-    def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
+    def store(self, files: Sequence[PendingUpload], cluster_id: str) -> list[bytes]:
         """Uploads files to the tier and the archive (DESIGN.md, rules S2 and S3), and returns the
         stored names. Raises only if it could store none.
         """

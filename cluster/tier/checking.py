@@ -175,7 +175,9 @@ class Check:
         return is_healed
 
 
-def follow_holders(state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]) -> set[bytes]:
+def update_lost_file_holders(
+    state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]
+) -> set[bytes]:
     """Updates which repositories refer to each lost file, and forgets those that none refers to.
 
     Returns the files that another repository has got, because a push may have brought the same

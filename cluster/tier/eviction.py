@@ -236,14 +236,14 @@ class Evictor:
         for unit in {owners[name] for name in names}:
             if isinstance(unit, str):
                 await disk.disk_threads.read(prepare_listings, disk.reader, disk.layout, unit)
-        await self._sweeper.cut_behind(disk.group, names)
+        await self._sweeper.compact_log_past(disk.group, names)
         async with self._lock, contextlib.AsyncExitStack() as stack:
             # Read again: the tier may have released a file since, and the cut may have dropped the
             # entry that pushed it again. This disk's copy would then not be stored.
             stored = await disk.read(functools.partial(stored_among, names=names))
             evict_only({file.digest for file in stored}, "a file is not stored yet")
             await asyncio.to_thread(disk.sync_state)  # E1
-            journal = await self._sweeper.named_by_log(disk.group)
+            journal = await self._sweeper.packs_in_log(disk.group)
             # Only now, because a long journal takes seconds, and each lease waits for this lock.
             await stack.enter_async_context(disk.evicting)
             idle = {unit: sizes for unit, sizes in units.items() if not disk.leases.is_used(unit)}

@@ -13,7 +13,7 @@ from quorepo.cluster.backup.archive.blob_copies import (
     PACKS,
     Blob,
     by_size,
-    carry_over,
+    copy_blob,
     download,
     lacking_pieces,
     upload,
@@ -30,7 +30,7 @@ from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import owner_of, timeline_numbers
 from quorepo.cluster.backup.backup_config import StoreSection
 from quorepo.cluster.state.machine.lookups.tier import Tier
-from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, StoreFails, Unstored
+from quorepo.cluster.tier.cached_disk import BadCopy, ForeignArchive, PendingUpload, StoreFails
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint
@@ -81,7 +81,7 @@ class TierAndArchive:
         except QuorepoError as error:  # only an admin asks
             raise StoreFails(error.message, next_step=error.next_step) from error
 
-    def store(self, files: Sequence[Unstored], cluster_id: str) -> list[bytes]:
+    def store(self, files: Sequence[PendingUpload], cluster_id: str) -> list[bytes]:
         """Uploads files to the tier and the archive, and returns the names of those stored."""
         with redacting_errors("backup"):
             archive = self.archive
@@ -94,7 +94,7 @@ class TierAndArchive:
             )
         failures: list[StoreFails] = []
 
-        def one(item: Unstored) -> bytes:
+        def one(item: PendingUpload) -> bytes:
             if len(failures) >= _FAILURES_MAX:
                 return b""
             try:
@@ -109,7 +109,7 @@ class TierAndArchive:
             raise failures[0]
         return names
 
-    def _store(self, item: Unstored, archive: Archive | None) -> bool:
+    def _store(self, item: PendingUpload, archive: Archive | None) -> bool:
         blob = Blob.of_pack(item.file)
         with redacting_errors():
             if not self.tier.put(blob, item.places):
@@ -118,7 +118,7 @@ class TierAndArchive:
         if archive is None:
             return True
         with redacting_errors("backup"):
-            if not (upload(archive, blob, item.places) or carry_over(self.tier, archive, blob)):
+            if not (upload(archive, blob, item.places) or copy_blob(self.tier, archive, blob)):
                 return False
             if lacking_pieces(archive, blob)[1]:
                 raise ArchiveUnavailable(f"the store acknowledged {blob.name}, but lacks it")

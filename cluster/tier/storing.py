@@ -17,9 +17,9 @@ from quorepo.cluster.state.machine.lookups.tier import Tier, backlog_of, holder_
 from quorepo.cluster.tier.cached_disk import (
     CachedDisk,
     ForeignArchive,
+    PendingUpload,
     StoreFails,
     Stores,
-    Unstored,
 )
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -71,7 +71,9 @@ def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) ->
     take, that this disk lost, or that a replacement just removed. Raises StoreFails."""
     tier = batch.tier
     stores.check(tier.tier_id, cluster_id)
-    files = [Unstored(file, holder, places(layout, holder, file)) for holder, file in batch.files]
+    files = [
+        PendingUpload(file, holder, places(layout, holder, file)) for holder, file in batch.files
+    ]
     names = stores.store(files, cluster_id) if files else []
     if len(names) < len(batch.files):
         lacking = len(batch.files) - len(names)

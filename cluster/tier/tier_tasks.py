@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import Tier, tier_of
 from quorepo.cluster.tier.cached_disk import StoreFails
-from quorepo.cluster.tier.checking import Check, Lost, follow_holders
+from quorepo.cluster.tier.checking import Check, Lost, update_lost_file_holders
 from quorepo.cluster.tier.roll_call import ANSWER_INTERVAL_S, Responder
 from quorepo.cluster.tier.stores import TierAndArchive, position_of, redacting_errors
 from quorepo.cluster.tier.tier_state import OUTDATED
@@ -204,7 +204,9 @@ class TierTasks:
         lost, suspects, began = self._lost, set(self._heard.suspects.items()), time.monotonic()
         new = {bytes.fromhex(name) for name, _ in suspects - self._examined} - lost.keys()
         if shown := list(itertools.islice(lost, _LOST_MAX)):
-            new |= self._node.read(self._layout.group, lambda s: follow_holders(s, lost, shown))
+            new |= self._node.read(
+                self._layout.group, lambda s: update_lost_file_holders(s, lost, shown)
+            )
         if new:
             self._new_check(role).examine(sorted(new))
         self._examined = suspects

@@ -180,7 +180,7 @@ MUTATIONS: dict[str, Change] = {
     ),
     # reverts
     "revert: entries have no checksum": source(
-        group_log.GroupLog, "has_another", "if not entry.checksum or", "if True or"
+        group_log.GroupLog, "has_conflicting_entry", "if not entry.checksum or", "if True or"
     ),
     "revert: a follower is not reminded": source(
         reverts.Reverts, "on_reminder", "if broken :=", "if broken := False and"
@@ -287,13 +287,13 @@ MUTATIONS: dict[str, Change] = {
         "read_id = next(iter(self._sent), engine.rng.getrandbits(64))",
     ),
     "a partial read trusts a list that ends before its index": source(
-        lacked_changes.LackedChanges,
+        lacked_changes.UnappliedChanges,
         "add",
         "if up_to > self._listed_up_to:",
         "if up_to := 1 << 60:",
     ),
     "a list of changes replaces the list before it": source(
-        lacked_changes.LackedChanges, "add", "{**self._last_change, **changes}", "changes"
+        lacked_changes.UnappliedChanges, "add", "{**self._last_change, **changes}", "changes"
     ),
     # members
     "two changes of members at once (S3)": source(
@@ -340,7 +340,7 @@ MUTATIONS: dict[str, Change] = {
     ),
     "switch without a record": source(
         staging.StagedSnapshot,
-        "put_into_force",
+        "activate",
         'write_durably(self._folder / "SWITCH", self.manifest.SerializeToString())',
         "pass",
     ),
@@ -358,7 +358,7 @@ MUTATIONS: dict[str, Change] = {
     ),
     # verdicts, exactly once
     "an unanswered forward counts as refused": source(
-        _Commands, "forwards_unanswered", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
+        _Commands, "abort_forwarded", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
     ),
     "a timeout counts as refused": source(
         proposing.Attempt,
@@ -394,8 +394,8 @@ MUTATIONS: dict[str, Change] = {
     "a start does not write the pack of a shared entry again": source(
         inline_packs,
         "_packs_of",
-        "packs_inside(command)",
-        "packs_inside(command) if command.HasField('transaction') else ()",
+        "inline_packs_of(command)",
+        "inline_packs_of(command) if command.HasField('transaction') else ()",
     ),
     "one clock is enough": source(
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"

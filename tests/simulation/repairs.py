@@ -158,7 +158,7 @@ class Repairs:
             node.packs.stage(group, digest)
 
         state.close_for_switch()
-        staged.put_into_force()
+        staged.activate()
         state.open_switched()
         node.world.rules.note_digest(node, group, index, state.digest())
         is_kept = node.journal.term_at(group, index) == term

@@ -354,7 +354,7 @@ class Snapshots:
         if before.applied_index >= pull.manifest.index:
             raise Violation(f"snapshots: {node} goes back from {before} to {pull.manifest.index}")
         state.close_for_switch()
-        staged.put_into_force()
+        staged.activate()
         state.open_switched()
         node.packs.resume(group, state.store)
         self._check_switched(pull, before)

@@ -26,7 +26,7 @@ from quorepo.cluster.backup.archive.blob_copies import (
     Blob,
     PackLocator,
     by_size,
-    carry_over,
+    copy_blob,
     download,
     upload,
     upload_packs,
@@ -219,7 +219,7 @@ def _upload_stored(
         return None if upload(archive, Blob.of_pack(held[1]), own_place) else held
 
     def from_tier(held: _Held) -> _Held | None:
-        return None if carry_over(tier, archive, Blob.of_pack(held[1])) else held
+        return None if copy_blob(tier, archive, Blob.of_pack(held[1])) else held
 
     left = [held for held in packs if held[1].digest in stored]
     if left := list(filter(None, by_size(from_disk, left, lambda held: held[1]))):

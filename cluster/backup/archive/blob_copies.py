@@ -116,7 +116,7 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
     return True
 
 
-def carry_over(source: Archive, target: Archive, blob: Blob) -> bool:
+def copy_blob(source: Archive, target: Archive, blob: Blob) -> bool:
     """Copies a blob from one store to another, without using the disk.
 
     Returns False if both lack the blob.

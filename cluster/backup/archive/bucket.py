@@ -335,7 +335,7 @@ class Bucket:
             return True
         return False
 
-    def exists_by_now(self, name: str) -> bool:
+    def exists_uncached(self, name: str) -> bool:
         """Returns whether an object exists, bypassing NFS's cache. It is for polling a small
         folder.
 

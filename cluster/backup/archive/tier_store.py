@@ -14,7 +14,7 @@ from typing import NamedTuple
 from quorepo.cluster.backup.archive.archive import TIER_ID, Archive
 from quorepo.cluster.backup.archive.blob_copies import (
     Blob,
-    carry_over,
+    copy_blob,
     is_sound,
     lacking_pieces,
     upload,
@@ -153,7 +153,7 @@ class TierStore(Archive):
 
     def put_from(self, source: Archive, blob: Blob) -> bool:
         """Uploads the blob like `put`, from any intact copy in `source`, which may be this tier."""
-        return self._put(blob, lambda: carry_over(source, self, blob))
+        return self._put(blob, lambda: copy_blob(source, self, blob))
 
     def _put(self, blob: Blob, write: Callable[[], bool]) -> bool:
         for _ in range(_COPIES_TRIED):

@@ -25,7 +25,7 @@ from quorepo.cluster.backup.archive.maintenance.trial_report import last_verific
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
-from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost, StoredFilesLost
+from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.backup.archiver.store_probe import StoreProbe
@@ -61,7 +61,7 @@ class Archiver:
         self.view = self._ask_core(0)
         self._groups = sorted(self.view.groups)
         self._timeline: OwnTimeline | None = None
-        self._led: dict[int, LedGroup] = {}
+        self._led: dict[int, GroupBackup] = {}
         self._refused: set[int] = set()  # groups whose archive is unusable
         self._scanner: ArchiveScanner | None = None
         self._survey: archiver_pb2.ArchiveSurvey | None = None
@@ -125,7 +125,7 @@ class Archiver:
 
     # ---- the tasks
 
-    def _current(self, group: int) -> LedGroup | None:
+    def _current(self, group: int) -> GroupBackup | None:
         led, view = self._led.get(group), self.view.groups[group]
         if led is None or led.view.leading_term != view.leading_term:
             return None
@@ -140,7 +140,7 @@ class Archiver:
             self._check_shared(group, view.progress.base_name)
             return
         try:
-            led = self._led[group] = self._current(group) or LedGroup(
+            led = self._led[group] = self._current(group) or GroupBackup(
                 self._own_timeline(), group, view, self._config, self._report, self._open_tier
             )
             led.upload()

@@ -51,7 +51,7 @@ class StoredFilesLost(Rejected):
     """
 
 
-class LedGroup:
+class GroupBackup:
     """Backs up one Raft group during one term in which this node leads it.
 
     A former leader may still be uploading when the new leader starts. That is safe, because the

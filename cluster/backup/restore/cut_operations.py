@@ -39,7 +39,7 @@ class Repaired(NamedTuple):
     what: str
 
 
-def repair_cut_operations(draft: Draft, later: Connection | None = None) -> list[Repaired]:
+def repair_half_done_operations(draft: Draft, later: Connection | None = None) -> list[Repaired]:
     """Repairs the operations that are half done at the restored moment. `later` is a newer state of
     the directory, which may know the path of a new repository."""
     return list(_Repairer(draft, later).run())

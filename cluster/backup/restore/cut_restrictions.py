@@ -24,7 +24,7 @@ from quorepo.cluster.state.lookups.restrictions import (
     is_retained,
     last_grants,
     last_released,
-    last_undeletable,
+    last_restorable_at_path,
 )
 from quorepo.cluster.state.role_changes import Gain, gains
 
@@ -63,7 +63,7 @@ def missing_restrictions(
             source_path = last_path(directory, source, [storage]) or path
         else:
             moved = [one for one in last_released(directory, path) if is_retained(storage, one)]
-            source = next(iter(last_undeletable(storage, path) + moved), key)
+            source = next(iter(last_restorable_at_path(storage, path) + moved), key)
             source_path = path
             if source == key:
                 return

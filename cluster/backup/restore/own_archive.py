@@ -79,7 +79,7 @@ class OwnArchive:
         )
         supersede(own, record, say, self._lease_s if self.supersedes else 0.0)
 
-    def refuse_overtaken(self, number: int) -> None:
+    def refuse_later_timeline(self, number: int) -> None:
         """Raises Rejected if another cluster has since created a later timeline in the archive."""
         own = Archive.open(self._url, self._key_file) if self._url else None
         if own and own.bucket.exists(timeline_name(number + 1)):

@@ -29,7 +29,7 @@ from quorepo.cluster.backup.archive.replay import (
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import plan_packs
-from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_cut_operations
+from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_half_done_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.former_safeguards import archived_safeguards
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
@@ -104,7 +104,7 @@ class Plan:
         self.voters = draft.forget_members()
 
         self.purged = draft.purge(wanted.archive.purged())
-        self.repaired: list[Repaired] = repair_cut_operations(
+        self.repaired: list[Repaired] = repair_half_done_operations(
             draft, later[0].state if later else None
         )
 
@@ -181,7 +181,7 @@ class Plan:
                     ]
         return damaged
 
-    def last_whole_ms(self, lost: Mapping[bytes, str]) -> int | None:
+    def last_restorable_ms(self, lost: Mapping[bytes, str]) -> int | None:
         """Returns the last time that can be restored without missing entries or packs; None if the
         archive does not reach back that far.
         """

@@ -20,7 +20,12 @@ from quorepo.cluster.backup.restore.archived_access import (
 )
 from quorepo.cluster.backup.restore.draft import Draft, wrap
 from quorepo.cluster.backup.restore.later_moves import LaterMoves
-from quorepo.cluster.backup.restore.withdrawals import Move, Restriction, keep_withdrawn, lost_rules
+from quorepo.cluster.backup.restore.withdrawals import (
+    Move,
+    Restriction,
+    keep_access_restricted,
+    lost_rules,
+)
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups import access
@@ -62,7 +67,7 @@ class Narrowing(NamedTuple):
     callback: Callable[[bytes, bytes], bytes]
 
 
-class Carried(NamedTuple):
+class ReappliedRevocations(NamedTuple):
     """The later revocations and restrictions that a restore reapplied, and the later rules that it
     lost.
     """
@@ -74,7 +79,7 @@ class Carried(NamedTuple):
 
 def carry_revocations(
     draft: Draft, ends: Sequence[tuple[Connection, Iterable[Connection]]], narrowing: Narrowing
-) -> Carried:
+) -> ReappliedRevocations:
     """Reapplies to the restored directory the revocations, and the moves into more restricted
     folders, made after the restore point.
 
@@ -95,7 +100,7 @@ def carry_revocations(
                 wrap(change := access_pb2.ChangeAccess(), body)
                 draft.apply(GROUP_DIRECTORY, change)
     # Last, since a lowered role on a repository would outlast a revocation on its folder.
-    return Carried(revoked, keep_withdrawn(draft, moves), sorted(rules))
+    return ReappliedRevocations(revoked, keep_access_restricted(draft, moves), sorted(rules))
 
 
 class _Comparison:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.disk.identity import RESTORED, RESTORING, NodeIdentity
-from quorepo.cluster.disk.stopped_disk import kept_stopped
+from quorepo.cluster.disk.stopped_disk import locking_data_dir
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
@@ -83,7 +83,7 @@ class TargetDisk:
                 if create:
                     stack.callback(DirectoryLock(self.data_dir / "lock", _WAIT_S).release)
                 else:
-                    stack.enter_context(kept_stopped(self.data_dir))
+                    stack.enter_context(locking_data_dir(self.data_dir))
             except (Unavailable, Rejected) as error:
                 raise Rejected(
                     f"a node or another restore runs on {self.data_dir}",

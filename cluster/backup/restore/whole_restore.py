@@ -110,7 +110,7 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
         return run.attempt.report
 
 
-def refuse_hopeless(order: Order, report: Report) -> None:
+def check_restorable(order: Order, report: Report) -> None:
     """Raises Rejected if the archive lacks something or is too new, the configuration is laxer
     than the old cluster's or lacks its encryption, or the disk lacks space."""
     if not report["whole"] and not order.allow_partial:
@@ -185,7 +185,7 @@ class _Run:
         disk, number, cluster_id = self._order.disk, self.attempt.number, self.attempt.clusters[-1]
         with contextlib.ExitStack() as stack:
             plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
-            refuse_hopeless(self._order, report := self.report(plan))
+            check_restorable(self._order, report := self.report(plan))
             consent(report)
             disk.save(self.attempt)
             self._fetch(plan, advance)
@@ -199,7 +199,7 @@ class _Run:
             sizes = {key: report[key] for key in ("needed_bytes", "free_bytes")}
             report = self.report(plan) | sizes
             self._install(plan, cluster_id)
-            self.own_archive.refuse_overtaken(number)
+            self.own_archive.refuse_later_timeline(number)
             return report
 
     def tier_of(self, plan: Plan) -> OwnTier | None:
@@ -230,7 +230,7 @@ class _Run:
                 done += source.pack.pack_bytes
                 advance("fetching packs", done, total)
                 failpoint("restore.after_pack")
-        refuse_hopeless(self._order, self.report(plan))
+        check_restorable(self._order, self.report(plan))
 
     def _install(self, plan: Plan, cluster_id: str) -> None:
         disk = self._order.disk
@@ -267,7 +267,7 @@ class _Run:
             "whole": is_whole,
             "missing": plan.missing,
             "damaged": plan.damaged(self.lost),
-            "last_whole_moment": None if is_whole else _time(plan.last_whole_ms(self.lost)),
+            "last_whole_moment": None if is_whole else _time(plan.last_restorable_ms(self.lost)),
             "known_until": _time(plan.known_until_ms),
             "revocations_known_until": _time(plan.revocations_known_until_ms),
             "revoked": plan.revoked,

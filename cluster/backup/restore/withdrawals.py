@@ -41,7 +41,7 @@ class Restriction(NamedTuple):
     last_path: str
 
 
-def keep_withdrawn(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
+def keep_access_restricted(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
     """Adds grants so that undoing a move raises nobody's role, except for the admins of `/`."""
     directory, added = draft.directory, {}
     admins = set(admins_on(directory, ("/",)))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.backup.archive.archived_log import SEGMENT_ENTRIES_MAX, ArchivedLog, Hole
-from quorepo.cluster.members.histories import Mark, Relation, Trail, compare
+from quorepo.cluster.members.histories import EntryStamp, LogSummary, Relation, compare
 from quorepo.cluster.members.lost_majority import Survivor
 
 
@@ -61,9 +61,10 @@ def find_disagreements(
     Raises the archive's errors.
     """
     found = []
-    confirming: dict[tuple[Path, int], Trail] = {}  # the archive, where it has a disk's history
+    # The archive, where it has a disk's history.
+    confirming: dict[tuple[Path, int], LogSummary] = {}
     for group, survivor in itertools.product(logs, survivors):
-        archived = _archived_trail(logs[group], survivor.trails[group])
+        archived = _archived_summary(logs[group], survivor.trails[group])
         result = compare(survivor.trails[group], archived, may_be_restored=may_be_restored)
         if result.relation not in (Relation.SAME, Relation.REPLACED):
             sides = _side(survivor, group), Side(None, None, archived.last_ms)
@@ -111,17 +112,17 @@ def _side(survivor: Survivor, group: int) -> Side:
     return Side(survivor.node, str(survivor.data_dir), survivor.trails[group].last_ms)
 
 
-def _archived_trail(log: ArchivedLog, own: Trail) -> Trail:
+def _archived_summary(log: ArchivedLog, own: LogSummary) -> LogSummary:
     """Reads as much of the archive as it takes to compare it with a disk's log."""
     first_index = min(own.marks, default=1)
     segments = log.segment_indexes(max(0, first_index - SEGMENT_ENTRIES_MAX))
     # These show the log's end, and date an entry whose segment has expired or is lost.
     stamps = (*log.bases(), *log.receipts(first_index))
-    dated = {one.log_index: Mark(None, one.time_ms, is_exact=False) for one in stamps}
+    dated = {one.log_index: EntryStamp(None, one.time_ms, is_exact=False) for one in stamps}
 
-    def trail_from(index: int) -> Trail:
+    def trail_from(index: int) -> LogSummary:
         marks = dated | _read_marks(log, max(1, index), own.last_index + 1)
-        return Trail(marks, max(marks, default=0))
+        return LogSummary(marks, max(marks, default=0))
 
     # A journal may span thousands of segments. Only a difference needs them all, to be dated.
     recent_index = min(own.certain_index, max(segments, default=first_index))
@@ -131,7 +132,7 @@ def _archived_trail(log: ArchivedLog, own: Trail) -> Trail:
     return trail_from(min(first_index, recent_index))
 
 
-def _read_marks(log: ArchivedLog, first_index: int, last_index: int) -> dict[int, Mark]:
+def _read_marks(log: ArchivedLog, first_index: int, last_index: int) -> dict[int, EntryStamp]:
     """Returns the marks of the readable segments that hold these entries, or follow their hole."""
     marks = {}
     with contextlib.closing(log.walk(first_index - 1)) as segments:
@@ -139,7 +140,7 @@ def _read_marks(log: ArchivedLog, first_index: int, last_index: int) -> dict[int
             if isinstance(segment, Hole):
                 continue
             for entry in log.entries(segment):
-                marks[entry.index] = Mark(entry.term, entry.time_ms, entry.kind != "noop")
+                marks[entry.index] = EntryStamp(entry.term, entry.time_ms, entry.kind != "noop")
             if segment.last_index >= last_index:
                 break
     return marks

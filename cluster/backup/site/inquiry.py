@@ -79,7 +79,7 @@ class Inquiry:
         if (
             time.monotonic() < self._listed_at + _LISTING_INTERVAL_S
             and owner_of(archive, known.timeline) == known.cluster_id
-            and not archive.bucket.exists_by_now(timeline_name(known.timeline + 1))
+            and not archive.bucket.exists_uncached(timeline_name(known.timeline + 1))
         ):
             return known
         found = renewed_fence_record(archive, known)

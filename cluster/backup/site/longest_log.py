@@ -23,7 +23,7 @@ from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, receipt_times, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.backup.site.dropping import applied_in_archive
-from quorepo.cluster.packs.gate import packs_inside
+from quorepo.cluster.packs.gate import inline_packs_of
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
@@ -199,7 +199,7 @@ class LongestLog(ScratchState):
         have = set(held)
         tail = (one for one in self._tail if not self.failing or one.index < self.failing.index)
         commands = (decode_command(one.data) for one in tail if one.kind == "command")
-        for pack in (pack for command in commands for pack in packs_inside(command)):
+        for pack in (pack for command in commands for pack in inline_packs_of(command)):
             if pack.digest not in have and not pack_problem([pack], inline=True):
                 pack_path, index_path = fetched_paths(folder, pack.digest)
                 pack_path.write_bytes(pack.pack)

@@ -27,7 +27,7 @@ from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.fence_record import FenceRecord
-from quorepo.cluster.backup.restore.cut_operations import repair_cut_operations
+from quorepo.cluster.backup.restore.cut_operations import repair_half_done_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.former_safeguards import (
     archived_safeguards,
@@ -353,7 +353,7 @@ class Takeover:
         draft = Draft(states, actor, now_ms, max(vote.term for vote in votes))
         draft.begin_timeline(record.timeline, cause, record.former)
         purged = draft.purge(archive.purged()) if archive else []
-        repaired = repair_cut_operations(draft)
+        repaired = repair_half_done_operations(draft)
         # These would keep the only voter drained or a learner, and hold up the next `node add`.
         draft.directory.execute("DELETE FROM node_marks")
         draft.directory.execute(

@@ -34,7 +34,7 @@ def repository_policies(
     return policies_with_paths(directory, kind, [scope for (scope,) in rows])
 
 
-def first_undeletable(storage: Connection, folder: str, now_ms: int) -> str:
+def first_restorable_path(storage: Connection, folder: str, now_ms: int) -> str:
     """Returns the path of a deleted repository in the folder that can still be restored, or "".
 
     The unfinished copy of a refused restore does not count, because nobody misses it.

@@ -57,7 +57,9 @@ def landed_among(
     return found if [row[0] for row in now] == [tip] else None
 
 
-def left_by(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> Iterator[bytes]:
+def former_tips_of(
+    connection: sqlite3.Connection, repository_id: str, branch: bytes
+) -> Iterator[bytes]:
     """Returns the branch's former tips. Reads the repository's history."""
     check_rows(connection, "ref_changes", repository_id)
     query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"

@@ -79,7 +79,7 @@ def former_branches(
     ).fetchall()
 
 
-def left_values(connection: Connection, repository_id: str, then: int, now: int) -> Cursor:
+def former_ref_targets(connection: Connection, repository_id: str, then: int, now: int) -> Cursor:
     """Returns (counter, old object id) for each ref update between two revision counters, newest
     first.
     """

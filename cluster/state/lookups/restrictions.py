@@ -104,7 +104,7 @@ def last_released(directory: Connection, path: str) -> list[str]:
     return [scope for (scope,) in rows]
 
 
-def last_undeletable(storage: Connection, path: str) -> list[str]:
+def last_restorable_at_path(storage: Connection, path: str) -> list[str]:
     """Returns the id of the last repository deleted at a path that can still be restored."""
     rows = storage.execute(
         "SELECT repository_id FROM repositories WHERE deleted_path = ?"

@@ -83,7 +83,7 @@ def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
     return not is_current and seen_ms < last.from_ms - REQUEST_WINDOW_MS
 
 
-def rewind_over(connection: Connection, repository_id: str, time_ms: int) -> Rewind | None:
+def rewind_obscuring(connection: Connection, repository_id: str, time_ms: int) -> Rewind | None:
     """Returns the reset of log time that makes it ambiguous which changes of a repository came
     before `time_ms`, or None.
     """

@@ -20,7 +20,7 @@ from quorepo.cluster.state.machine.history_details import (
 from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
-from quorepo.cluster.state.machine.lookups.folder_moves import unmet
+from quorepo.cluster.state.machine.lookups.folder_moves import why_precondition_fails
 from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL, SIGN_OUT_LEVEL
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
@@ -63,7 +63,9 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     if has_format(context.connection, RECOVERY_FORMAT):
         check_rows(context.connection, "access_unused")
         _write(context, "DELETE FROM access_unused")
-    if command.HasField("only_if") and (why := unmet(context.connection, command.only_if)):
+    if command.HasField("only_if") and (
+        why := why_precondition_fails(context.connection, command.only_if)
+    ):
         return _exists(why)
     policy = command.set_policy
     is_setting = policy.record and policy.kind != MIRROR_STATE

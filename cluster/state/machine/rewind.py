@@ -125,7 +125,7 @@ def _move_deadlines(context: Context, command: log_pb2.RewindTime) -> None:
         "  OR deleted_ms <= (SELECT time_ms FROM history_cut))",
         "UPDATE repositories SET purge_ms = purge_ms - deleted_ms + :to WHERE deleted_ms > :to",
         "DELETE FROM join_tokens WHERE used_by = '' AND created_ms > :to",
-        # The issuer may have had the same wrong clock; see `lookups.access.revocations_ahead`.
+        # The issuer may have had the same wrong clock; see `revocations_before_rewind`.
         "INSERT OR REPLACE INTO revocations SELECT issuer || ' ' || revoked_ms, sub, revoked_ms"
         " FROM revocations WHERE revoked_ms > :to AND NOT instr(issuer, ' ')",
         "UPDATE revocations SET revoked_ms = :to WHERE revoked_ms > :to AND NOT instr(issuer, ' ')",

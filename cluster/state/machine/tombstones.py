@@ -60,7 +60,7 @@ def deleted_before(connection: Connection, among: list[str], horizon_ms: int) ->
     return [key for (key,) in connection.execute(query, (json.dumps(among), horizon_ms))]
 
 
-def unemptied(
+def tombstones_with_rows(
     connection: Connection, among: list[str], now_ms: int, horizon_ms: int
 ) -> list[tuple[str, int]]:
     """Returns which of these repositories were deleted by `horizon_ms` and still have rows left.

@@ -277,7 +277,7 @@ def access_line(as_of_ms: int) -> str:
 
 
 def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
-    from quorepo.cluster.disk.stopped_disk import kept_stopped
+    from quorepo.cluster.disk.stopped_disk import locking_data_dir
     from quorepo.cluster.raft.durable import DirectoryLock, fatal_on_os_error
     from quorepo.storage.disk.ownership import refuse_root
     from quorepo.storage.errors import Rejected, Unavailable
@@ -296,7 +296,7 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
             if writes:
                 stack.callback(DirectoryLock(data_dir / "lock", _LOCK_WAIT_S).release)
             else:
-                stack.enter_context(kept_stopped(data_dir))
+                stack.enter_context(locking_data_dir(data_dir))
     except (Unavailable, Rejected) as error:
         raise Failure(
             f"a node runs on {data_dir}",

@@ -79,7 +79,7 @@ def restore_cluster(
             with options.source.scratch() as folder:
                 report = whole_restore.dry_run(order, folder)
             emit_done(report, output, "\n".join([*_summary(report), *_forecast(report)]))
-            whole_restore.refuse_hopeless(order, report)
+            whole_restore.check_restorable(order, report)
             note(f"dry run: {NOTHING_CHANGED}")
             return
 

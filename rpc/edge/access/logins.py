@@ -474,7 +474,7 @@ class Logins:
 
     def _is_revoked(self, claims: Issued | Job, issuer: str, sub: str) -> bool:
         rows = self._directory.rows
-        ahead = rows(access.revocations_ahead, issuer, sub)
+        ahead = rows(access.revocations_before_rewind, issuer, sub)
         ahead = [time_ms for time_ms in ahead if time_ms < claims.exp * 1000 + _GRACE_MS]
         revoked = rows(access.revocations, issuer, sub) + ahead
         return any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)

@@ -120,7 +120,7 @@ class Restrictions:
         """
         if not self.directory.is_in_use:
             return None
-        lookup = partial(lookups.last_undeletable, path=path)
+        lookup = partial(lookups.last_restorable_at_path, path=path)
         released = self.directory.rows(lookups.last_released, path)
         deleted = await self.states.lookup(GROUP_STORAGE, lookup)
         if released and released != deleted:  # this node may not have the deletion yet

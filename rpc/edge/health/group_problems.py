@@ -64,14 +64,16 @@ class _Votes:
     def tolerated(self) -> int:
         """How many more voters may fail, such that the links of the others let them elect one."""
         count = self.spare
-        while count > 0 and self.links.fatal_failures(self.current, len(self.voters), count):
+        while count > 0 and self.links.election_blocking_failures(
+            self.current, len(self.voters), count
+        ):
             count -= 1
         return count
 
     @property
     def needed_for_links(self) -> list[str]:
         """The voters without which the others may elect no leader, if there is one to spare."""
-        fatal = self.links.fatal_failures(self.current, len(self.voters), 1)
+        fatal = self.links.election_blocking_failures(self.current, len(self.voters), 1)
         return [name for (name,) in fatal] if self.spare > 0 else []
 
     @property

@@ -11,7 +11,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups import moments, undo
 from quorepo.cluster.state.lookups.moments import Step
-from quorepo.cluster.state.lookups.rewinds import rewind_over
+from quorepo.cluster.state.lookups.rewinds import rewind_obscuring
 from quorepo.cluster.state.lookups.timelines import last_counters
 from quorepo.cluster.state.machine.schema.recovery import group_cut, repository_cut
 from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
@@ -86,7 +86,7 @@ class MomentHistory:
         time_ms = self._moment.time_ms
         if time_ms >= undo.log_time_ms(state):
             raise NotYet  # a later entry of the log may still get this time
-        if rewind := rewind_over(state, self._id, time_ms):
+        if rewind := rewind_obscuring(state, self._id, time_ms):
             raise self._error(*wrong_clock_message(rewind.trusted_ms, rewind.to_ms))
 
         incarnation, following = moments.timeline_at(state, time_ms)
@@ -132,7 +132,7 @@ class MomentHistory:
     def _oldest(self, counter: int) -> Step:
         """Returns the oldest step from `counter` on that can still be reconstructed."""
         state, span = self._state, (self._id, counter, self._now)
-        with contextlib.closing(moments.left_values(state, *span)) as values:
+        with contextlib.closing(moments.former_ref_targets(state, *span)) as values:
             pruned = next((at for at, oid in values if oid not in self._present.packs), counter)
         unknown = [at for at, head in moments.former_branches(state, *span) if head is None]
         step = self._step(max([pruned, *unknown]))

@@ -381,7 +381,7 @@ class Reads:
         """
         reader = self._readers[view.group]
         found = await self.states.in_thread(
-            lambda: reader.named_since(view.repository_id, oids, int(age_s * 1000), since_ms)
+            lambda: reader.recent_moves_from(view.repository_id, oids, int(age_s * 1000), since_ms)
         )
         return sorted({oid for name, oid in found if view.resolve(name) is not None})
 

@@ -8,7 +8,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.replay import rebuild
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
 from quorepo.cluster.backup.archiver.archiver_node import OwnNode
-from quorepo.cluster.backup.archiver.led_group import LedGroup
+from quorepo.cluster.backup.archiver.led_group import GroupBackup
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.database import connect_writer
@@ -64,7 +64,7 @@ class Node(OwnNode):
         """As a new process, or the next leader."""
         timeline = OwnTimeline(self.archive, self, cluster_id, [1], allow_unencrypted=True)
         section = BackupSection(**{"segment_interval_s": 1e-9, **config})
-        return LedGroup(
+        return GroupBackup(
             timeline, 1, archiver_pb2.CoreBackupGroup(), section, lambda: None, open_tier
         )
 

@@ -23,7 +23,7 @@ from simulation.state import scratch_folder
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.gate import pack_needs, packs_inside
+from quorepo.cluster.packs.gate import inline_packs_of, pack_needs
 from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.raft.entries import COMMAND
 from quorepo.cluster.state.machine.lookups.pack_table import live_packs
@@ -117,7 +117,7 @@ class _Replica(SweptReplica):
             if not self.held.has(GROUP, need.digest, need.repository_id):
                 stage_pack(self.layout, need.digest, *self._bytes(need.digest))
                 self.held.add(GROUP, need.digest)
-        for pack in packs_inside(command):
+        for pack in inline_packs_of(command):
             self.held.expect(GROUP, pack.digest)
         self.write(COMMAND, entry)
 

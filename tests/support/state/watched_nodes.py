@@ -139,7 +139,7 @@ class Downloads:
 
     async def cancel(self, group): ...
 
-    def lasting_error(self, group):
+    def persistent_error(self, group):
         return ""
 
 

@@ -241,7 +241,7 @@ def _source(table: str, scopes: Collection[str] | None) -> tuple[str, list[str]]
     return clause, [json.dumps([*{*scopes}])]
 
 
-def grant_after(connection: Connection, column: str, value: str, count: int) -> list[int]:
+def grants_beyond(connection: Connection, column: str, value: str, count: int) -> list[int]:
     """Returns a row if the `subject` or `scope` has more than `count` grants."""
     query = f"SELECT 1 FROM grants WHERE {column} = ? LIMIT 1 OFFSET ?"
     return [one for (one,) in connection.execute(query, (value, count))]
@@ -433,7 +433,7 @@ def revocations(connection: Connection, name: str, sub: str) -> list[int]:
     return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
 
 
-def revocations_ahead(connection: Connection, name: str, sub: str) -> list[int]:
+def revocations_before_rewind(connection: Connection, name: str, sub: str) -> list[int]:
     """Returns the original times of the revocations for `sub` that were made before log time was
     set back.
 

@@ -35,7 +35,7 @@ def folder_range(folder: str) -> tuple[str, str]:
     return folder, f"{folder[:-1]}0"  # "0" follows "/"
 
 
-def unmet(connection: Connection, condition: MoveCondition) -> str | None:
+def why_precondition_fails(connection: Connection, condition: MoveCondition) -> str | None:
     """Returns why the precondition of a folder move's step does not hold, or None if it does."""
     move = condition.move
     stored = [one for one in unfinished_moves(connection) if overlap(one, move)]

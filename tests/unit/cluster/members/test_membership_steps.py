@@ -7,7 +7,7 @@ import dataclasses
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.membership import Rounds
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, without
-from quorepo.cluster.raft.configuration import describe_change
+from quorepo.cluster.raft.configuration import why_change_is_unsafe
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.cluster.state.lookups.members import ChangeRow, DesiredMembers
 from quorepo.cluster.state.machine.membership import CANCELLING, RUNNING
@@ -93,7 +93,7 @@ def test_a_demoted_voter_stays_a_learner_even_on_a_new_disk() -> None:
     assert step(status(THREE), demotion._replace(replica_id=ME)).kind == "transfer"
     after = step(status(THREE), demotion).configuration
     assert is_done(demotion, after)
-    assert describe_change(THREE, after, ME) == ""
+    assert why_change_is_unsafe(THREE, after, ME) == ""
     for replica_id in ("n3@c", "n3@new"):
         learner = status(configuration(ME, "n2@b", learners=(replica_id,)))
         assert step(learner, None, kept=("n3@c",)) is None
@@ -242,7 +242,7 @@ def carried_out(
         taken = step(status(of, silent=("n3@c",)), running, draining=draining)
         if taken is None or taken.configuration is None:
             return of, taken
-        assert describe_change(of, taken.configuration, ME) == ""
+        assert why_change_is_unsafe(of, taken.configuration, ME) == ""
         of = taken.configuration
     raise AssertionError("the leader goes round in circles")
 

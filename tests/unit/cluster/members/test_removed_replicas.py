@@ -13,7 +13,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.formation import remove_node, voter
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.roster import Roster, node_of_replica
-from quorepo.cluster.raft.configuration import describe_change
+from quorepo.cluster.raft.configuration import why_change_is_unsafe
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.member_levels import Levels
@@ -45,7 +45,7 @@ def test_removal_is_recorded_in_the_configuration_itself() -> None:
 def test_leader_denies_to_forget_a_removal(proposed: log_pb2.Configuration, words: str) -> None:
     for replica in proposed.replicas[1:]:
         replica.votes = False
-    assert words in describe_change(configuration(LEADER, removed=("n2@b",)), proposed, LEADER)
+    assert words in why_change_is_unsafe(configuration(LEADER, removed=("n2@b",)), proposed, LEADER)
 
 
 class LeadingHost:
@@ -60,7 +60,7 @@ class LeadingHost:
     def change_configuration(
         self, group: int, proposed: log_pb2.Configuration, timeout_s: float
     ) -> Future[Proposal]:
-        assert describe_change(self.history[-1], proposed, LEADER) == ""
+        assert why_change_is_unsafe(self.history[-1], proposed, LEADER) == ""
         self.history.append(proposed)
         future: Future[Proposal] = Future()
         future.set_result(Proposal(Outcome.APPLIED))

@@ -23,7 +23,7 @@ from quorepo.cluster.packs import durable_packs as held_module
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
-from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now, without_bytes
+from quorepo.cluster.packs.inline_packs import restore_packs, split_inline_packs, sync_packs_now
 from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
@@ -204,7 +204,7 @@ def test_a_power_cut_after_a_shared_entry_loses_none_of_its_packs(disk: Disk) ->
 
 def test_the_packs_of_a_shared_entry_that_is_too_large_travel_beside_it() -> None:
     entry = Log().shared(transaction(update(MAIN, 1)), push(2), packs=[inline(1)])
-    plain, taken = without_bytes(log_pb2.Command.FromString(entry.data))
+    plain, taken = split_inline_packs(log_pb2.Command.FromString(entry.data))
     needs = [(need.repository_id, need.digest) for need in pack_needs(plain)]
     assert needs == [(REPOSITORY, inline(number).digest) for number in (1, 2)]
     assert list(taken) == [digest for _, digest in needs]
@@ -423,7 +423,7 @@ async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied
 
 
 def test_a_pack_is_needed_as_a_file_only_once_it_is_taken_out() -> None:
-    plain, taken = without_bytes(command(push(1)))
+    plain, taken = split_inline_packs(command(push(1)))
     assert pack_needs(command(push(1))) == []
     (need,) = pack_needs(plain)
     assert taken == {need.digest: inline(1).pack + inline(1).index}

@@ -783,8 +783,8 @@ async def test_a_member_is_blamed_only_if_it_keeps_an_entry_with_the_pack(replic
     index = replica.store.applied_index
     replica.commit(transaction(update("refs/heads/other", 1)))
     sweeper = replica.new_sweeper()
-    assert await sweeper.cut_behind(GROUP, {digest}, pin=index)
-    assert not await sweeper.cut_behind(GROUP, {digest}, pin=index + 1)
+    assert await sweeper.compact_log_past(GROUP, {digest}, pin=index)
+    assert not await sweeper.compact_log_past(GROUP, {digest}, pin=index + 1)
 
 
 def test_a_snapshot_may_replace_the_store_during_the_sweep_of_an_eviction(replica: Replica) -> None:

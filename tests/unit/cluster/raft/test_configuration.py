@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.raft.raft_cluster import voter
 
-from quorepo.cluster.raft.configuration import ConfigurationHistory, describe_change, voters_of
+from quorepo.cluster.raft.configuration import ConfigurationHistory, voters_of, why_change_is_unsafe
 from quorepo.internal.v1 import log_pb2
 
 
@@ -60,5 +60,5 @@ def test_committed_configuration_is_never_reverted() -> None:
 def test_only_safe_changes_of_one_replica_are_allowed(
     proposed: log_pb2.Configuration, why: str
 ) -> None:
-    found = describe_change(configuration("a", "b", "c"), proposed, "a")
+    found = why_change_is_unsafe(configuration("a", "b", "c"), proposed, "a")
     assert (why in found) if why else not found

@@ -148,7 +148,7 @@ MUTANTS: dict[str, Patch] = {
     ),
     "learners are counted": learners_are_counted,
     "an unanswered forward counts as refused": source(
-        COMMANDS, "forwards_unanswered", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
+        COMMANDS, "abort_forwarded", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
     ),
     "a new term refuses what is still open": source(
         COMMANDS,

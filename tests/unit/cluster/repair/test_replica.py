@@ -100,7 +100,7 @@ async def test_a_check_that_passes_changes_nothing_during_a_repair_or_a_recount(
     await node.mark_damaged()
     HINDRANCES[hindrance](node.replica)
 
-    await node.replica.mark_passed_again(node.replica.epoch)
+    await node.replica.clear_damage_after_check(node.replica.epoch)
 
     assert node.replica.damage is not None
     assert node.store.trust == Trust.CONFIRMED
@@ -112,14 +112,14 @@ async def test_a_check_from_before_the_present_damage_does_not_end_it(node):
     await node.replica.mark_sound()
     await node.mark_damaged()
 
-    await node.replica.mark_passed_again(epoch)
+    await node.replica.clear_damage_after_check(epoch)
 
     assert node.replica.damage is not None
 
 
 @in_virtual_time
 async def test_a_sound_state_stays_confirmed_when_it_passes(node):
-    await node.replica.mark_passed_again(node.replica.epoch)
+    await node.replica.clear_damage_after_check(node.replica.epoch)
     assert (node.store.trust, node.replica.record.repair) == (Trust.CONFIRMED, None)
 
 
@@ -130,7 +130,7 @@ async def test_damage_stays_if_a_repair_or_a_recount_begins_just_as_a_check_pass
         HINDRANCES[hindrance](node.replica)
 
     await node.mark_damaged()
-    await asyncio.gather(node.replica.mark_passed_again(node.replica.epoch), begin())
+    await asyncio.gather(node.replica.clear_damage_after_check(node.replica.epoch), begin())
 
     assert node.replica.damage is not None
 
@@ -140,7 +140,7 @@ async def test_an_alarm_that_is_withdrawn_just_as_a_check_passes_counts_as_no_re
     replica = node.replica
     await node.mark_damaged()
 
-    await asyncio.gather(replica.mark_passed_again(replica.epoch), replica.mark_sound())
+    await asyncio.gather(replica.clear_damage_after_check(replica.epoch), replica.mark_sound())
 
     assert (replica.damage, replica.record.repair) == (None, None)
 
@@ -151,6 +151,6 @@ async def test_damage_stays_if_a_full_disk_keeps_the_state_confirmed(node, monke
     monkeypatch.setattr(node.store, "set_trust", lambda trust: None)
     await node.mark_damaged()
 
-    await node.replica.mark_passed_again(node.replica.epoch)
+    await node.replica.clear_damage_after_check(node.replica.epoch)
 
     assert node.replica.damage is not None

@@ -7,7 +7,7 @@ import pytest
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.recount import verdicts
-from quorepo.cluster.repair.verdicts import Peer, can_do_without, compare, sound_peers
+from quorepo.cluster.repair.verdicts import Peer, compare, may_stop_node, sound_peers
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1.core_pb2 import CoreState, CoreStatus, Recount
 
@@ -152,14 +152,14 @@ def test_only_a_confirmed_and_undisputed_peer_is_a_source():
     ],
 )
 def test_recurring_damage_stops_a_node_only_if_all_others_are_healthy(peers, may_stop):
-    assert can_do_without("a", "1", peers) == may_stop
+    assert may_stop_node("a", "1", peers) == may_stop
 
 
 def test_an_absent_learner_does_not_keep_a_node_with_recurring_damage_running():
     peers = [peer("b"), peer("c")]
     for one in peers:
         one.status.groups[0].replicas.add(node="learner")
-    assert can_do_without("a", "1", peers)
+    assert may_stop_node("a", "1", peers)
 
 
 def test_a_repair_waits_until_the_previous_node_is_back():

@@ -98,7 +98,7 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     configuration = log_pb2.Configuration(replicas=[LEADER])
     with caplog.at_level(logging.WARNING):
         for number in (1, 2, 3):
-            assert not receiver.lasting_error(GROUP)
+            assert not receiver.persistent_error(GROUP)
             receiver.offered(GROUP, 8, configuration, LEADER.replica_id)
             async with asyncio.timeout(10):
                 while source.opened < number or receiver.active(GROUP):
@@ -106,10 +106,10 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     message = "could not receive a snapshot; will retry"
     told = [record for record in caplog.records if record.message == message]
     assert len(told) == 3
-    assert receiver.lasting_error(GROUP)
-    assert reported_error(receiver, layout) == receiver.lasting_error(GROUP)
+    assert receiver.persistent_error(GROUP)
+    assert reported_error(receiver, layout) == receiver.persistent_error(GROUP)
     stores[GROUP].applied_index = 8  # from the log of another leader
-    assert not receiver.lasting_error(GROUP)
+    assert not receiver.persistent_error(GROUP)
     assert all(words in str(vars(record)) for record in told)
     assert fatal == []
     assert sorted(tmp_path.rglob("*")) == before
@@ -183,9 +183,7 @@ async def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: 
         is_damaged=lambda group: False,
     )  # fmt: skip
     seen = []
-    staged: Any = SimpleNamespace(
-        put_into_force=lambda _: seen.append(apply._folders[GROUP].locked())
-    )
+    staged: Any = SimpleNamespace(activate=lambda _: seen.append(apply._folders[GROUP].locked()))
     receiver._switch(GROUP, staged, frozenset())
     stores[GROUP].close()
     assert (seen, apply._folders[GROUP].locked()) == ([True], False)

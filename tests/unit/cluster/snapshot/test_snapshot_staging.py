@@ -159,14 +159,14 @@ def test_state_that_this_program_does_not_know_never_comes_into_force(
     with pytest.raises(InvalidArgument, match=words):
         again.distinct_packs()
     with pytest.raises(InvalidArgument, match=words):
-        again.put_into_force()
+        again.activate()
     assert start_again(layout) == before
 
 
 def install(layout: GroupLayout, manifest: peer_pb2.SnapshotManifest, copy: Path) -> None:
     """All of it, with the journal in the engine's place. What a child process does."""
     staged = take(layout, manifest, copy)
-    staged.put_into_force()
+    staged.activate()
     with Journal.open(layout.data_dir / "journal") as journal:
         journal.restart_at(GROUP, manifest.index, manifest.term, b"\x01" + bytes(8))
     staged.discard()
@@ -215,7 +215,7 @@ def synced_before_install(staged, monkeypatch):
     monkeypatch.setattr(placing, "sync_file_system", lambda _: did.append("everything"))
     monkeypatch.setattr(os, "fsync", lambda fd: did.append(Path(f"/proc/self/fd/{fd}").readlink()))
     monkeypatch.setattr(quorepo.cluster.snapshot.staging, "install", lambda *_: did.append(None))
-    staged.put_into_force()
+    staged.activate()
     return did[: did.index(None)]
 
 
@@ -252,7 +252,7 @@ def test_only_complete_folders_get_their_names_and_the_last_sync_follows_all_mov
 
     monkeypatch.setattr(placing, "sync_file_system", sync)
     monkeypatch.setattr(placing, "_PAGE_REPOSITORIES", 2)
-    take(layout, manifest, copy).put_into_force()
+    take(layout, manifest, copy).activate()
     assert seen == [[2, 0], [0, 6], [1, 6], [0, 9]]
 
 
@@ -283,7 +283,7 @@ def test_a_pack_that_repositories_share_is_linked_without_a_search_for_it(
     forks = [place._replace(repository_id="b" * 32) for place in places]
     monkeypatch.setattr(staged, "packs", lambda: [*places, *forks])
     monkeypatch.setattr(quorepo.storage.disk.layout, "_all_folders", lambda _: iter(()))
-    staged.put_into_force()
+    staged.activate()
     for place in (*places, *forks):
         assert all(path.exists() for path in layout.pack_paths(place.repository_id, place.digest))
 

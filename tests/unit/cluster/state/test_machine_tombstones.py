@@ -47,7 +47,7 @@ def empty(machine, days_later=0, kept_ms=DAY_MS):
     state, now_ms = machine.connection, machine.log.now_ms
     assert tombstones.tombstones_after(state, "", 9) == [REPOSITORY]
     horizon_ms = retention_horizon_ms(state, now_ms, kept_ms)
-    found = tombstones.unemptied(state, [FORK, REPOSITORY], now_ms, horizon_ms)
+    found = tombstones.tombstones_with_rows(state, [FORK, REPOSITORY], now_ms, horizon_ms)
     body = log_pb2.EmptyTombstones(repository_ids=[FORK, "unknown", REPOSITORY], kept_ms=kept_ms)
     cut = result_of(machine.apply(body)).cut
     assert [key for key, is_due in found if is_due] == [REPOSITORY] * (cut.rows > 0)

@@ -466,7 +466,7 @@ def test_former_tips_are_checked_without_the_import_before_them(writer, reader):
         writer.apply(transaction(update("refs/pull/1/head", new, any_old=True)))
 
     with mock.patch.object(checks, "encode_row", wraps=checks.encode_row) as checked:
-        moves = reader.named_since(REPOSITORY, None, 10**9, 0)
+        moves = reader.recent_moves_from(REPOSITORY, None, 10**9, 0)
 
     assert moves == [(b"refs/pull/1/head", oid(2)), (b"refs/pull/1/head", oid(1))]
     rows = [call.args[0] for call in checked.call_args_list]

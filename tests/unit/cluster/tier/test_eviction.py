@@ -358,7 +358,7 @@ async def test_the_evictor_outlives_a_round_that_fails(replica, monkeypatch, err
     monkeypatch.setattr(eviction, "_RETRY_S", 0.01)
     async with replica.evicting():
         with monkeypatch.context() as patch:
-            patch.setattr(replica.evictor._sweeper, "cut_behind", fail)
+            patch.setattr(replica.evictor._sweeper, "compact_log_past", fail)
             await until(lambda: replica.evictor.problem)
             assert "/a/path" not in replica.evictor.problem
         await until(lambda: not replica.low())
@@ -399,13 +399,13 @@ async def test_no_lease_waits_while_an_eviction_reads_the_journal(replica, monke
     await replica.stored("a")
     await replica.stored("warm")
     sweeper, leases = replica.evictor._sweeper, []
-    read = sweeper.named_by_log
+    read = sweeper.packs_in_log
 
-    async def named_by_log(group):
+    async def packs_in_log(group):
         leases.append((await asyncio.wait_for(replica.load("warm"), PATIENCE_S)).lease_ms)
         return await read(group)
 
-    monkeypatch.setattr(sweeper, "named_by_log", named_by_log)
+    monkeypatch.setattr(sweeper, "packs_in_log", packs_in_log)
     assert (await replica.evictor.evict_now("a")).evicted_bytes
     assert min(leases) > 0
 

@@ -12,7 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.cluster.state.lookups import undo
 from quorepo.cluster.state.lookups.history import ref_changes
-from quorepo.cluster.state.lookups.rewinds import rewind_over
+from quorepo.cluster.state.lookups.rewinds import rewind_obscuring
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
@@ -234,7 +234,7 @@ def _counter_at(connection: Connection, view: RepositoryView, moment: Timestamp)
         raise InvalidArgument("that time is in the future", next_step="check the time zone")
 
     time_ms = max(0, moment.seconds) * 1000 + moment.nanos // 1_000_000
-    if rewind := rewind_over(connection, view.row.repository_id, time_ms):
+    if rewind := rewind_obscuring(connection, view.row.repository_id, time_ms):
         cause, advice = wrong_clock_message(rewind.trusted_ms, rewind.to_ms)
         raise InvalidArgument(cause, next_step=advice)
     return undo.counter_at(connection, view.row.repository_id, time_ms)

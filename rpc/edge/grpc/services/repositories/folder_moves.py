@@ -20,7 +20,7 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.cluster.state.lookups.folders import first_undeletable, repository_policies
+from quorepo.cluster.state.lookups.folders import first_restorable_path, repository_policies
 from quorepo.cluster.state.lookups.listings import living
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups.folder_moves import overlap, unfinished_moves
@@ -490,7 +490,7 @@ class FolderMoves:
     async def _first_undeletable(self, folder: str) -> str:
         now_ms = self.directory.now_ms()
         return await self.reads.states.in_group(
-            GROUP_STORAGE, lambda storage: first_undeletable(storage, folder, now_ms)
+            GROUP_STORAGE, lambda storage: first_restorable_path(storage, folder, now_ms)
         )
 
 

@@ -31,7 +31,7 @@ from quorepo.cluster.backup.archive.timelines import read_timeline
 from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
-from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost
 from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -119,7 +119,7 @@ def test_two_uploaders_write_one_log(node, log):
             for led in rivals[:: 1 if number % 2 else -1]:
                 node.push()
                 led.view.applied_index = node.read_index(1)
-            list(pool.map(LedGroup.upload, rivals))
+            list(pool.map(GroupBackup.upload, rivals))
     assert not log.bases()
     node.check_restores()
 
@@ -162,7 +162,7 @@ def test_the_next_leader_tells_that_the_archive_was_emptied(node, root):
     shutil.rmtree(root)
     root.mkdir()
     timeline = OwnTimeline(node.archive, node, "own", [1], allow_unencrypted=True)
-    node.tick(led := LedGroup(timeline, 1, view, BackupSection(), lambda: None))
+    node.tick(led := GroupBackup(timeline, 1, view, BackupSection(), lambda: None))
     assert "the store has lost objects" in led.progress().gap
     node.check_restores()
 

@@ -8,7 +8,7 @@ from support.backup.stopped_cluster import History, StoppedCluster
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.site.old_site import OldSite
 from quorepo.cluster.backup.site.takeover import Takeover
-from quorepo.cluster.members.histories import Mark, Relation, Trail, compare
+from quorepo.cluster.members.histories import EntryStamp, LogSummary, Relation, compare
 from quorepo.cluster.wrong_disk import read_wrong_disk, record_wrong_disk
 
 HOUR_MS = 3_600_000
@@ -186,12 +186,12 @@ def test_an_archive_without_an_overlap_stops_a_recovery_but_no_takeover(cluster,
 
 def trail(text, certain=0, first=1):
     """`text` has a term and a time for each entry; `-` after them marks a no-op."""
-    marks = (Mark(int(one[0]), int(one[1]), not one.endswith("-")) for one in text.split())
-    return Trail(dict(enumerate(marks, first)), certain)
+    marks = (EntryStamp(int(one[0]), int(one[1]), not one.endswith("-")) for one in text.split())
+    return LogSummary(dict(enumerate(marks, first)), certain)
 
 
 SAME, REPLACED, DIFFERENT, UNKNOWN, _ = Relation
-AFTER_SNAPSHOT = Trail({2: Mark(1, 2, is_exact=False)}, 2)
+AFTER_SNAPSHOT = LogSummary({2: EntryStamp(1, 2, is_exact=False)}, 2)
 
 
 @pytest.mark.parametrize(
