@@ -66,7 +66,7 @@ class Shrinks:
     # By `Shrink.key`: the gain that a merge of those packs did not reach.
     _missed: LRUCache[int, float] = dataclasses.field(default_factory=lambda: LRUCache(_TRIED_KEPT))
 
-    async def harmless(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
+    async def safe_merges(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
         """Returns the merges without side effects: they combine only packs of similar age, and none
         that forks share. All of them may run.
         """
