@@ -27,6 +27,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.http_keys import PAGE_HEADERS
 from quorepo.rpc.edge.request.read_slots import AnonymousSlotsFull, ReadSlots
@@ -38,7 +39,7 @@ from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.urls import Urls, kept_prefix
-from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
+from quorepo.rpc.edge.writes.repository_expiries import expiry_times_ms
 from quorepo.storage.errors import (
     RENAMED_TO,
     InvalidArgument,
@@ -72,7 +73,6 @@ class Site:
         auditor: Auditor,
         cookies: Cookies,
         directory: Directory,
-        expiries: RepositoryExpiries,
         guard: Guard,
         logins: Logins,
         refused_logins: RefusedLogins,
@@ -82,6 +82,7 @@ class Site:
         slots: ReadSlots,
         sources: Sources,
         stale_reads: StaleReads,
+        states: States,
         visible_refs: VisibleRefs,
         failures: Failures,
         metrics: EdgeMetrics,
@@ -90,7 +91,6 @@ class Site:
         self._auditor = auditor
         self._cookies = cookies
         self._directory = directory
-        self._expiries = expiries
         self._guard = guard
         self._logins = logins
         self._refused_logins = refused_logins
@@ -101,6 +101,7 @@ class Site:
         self._forms = {"/-/sign-in": sign_in.sign_in, "/-/sign-out": sign_in.sign_out}
         self._sources = sources
         self._stale_reads = stale_reads
+        self._states = states
         self._visible_refs = visible_refs
         self._failures = failures
         self._metrics = metrics
@@ -281,7 +282,7 @@ class Site:
     async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
         view = await self._stale_reads.open(path)
         resource = Resource(path, view.repository_id)
-        ends_ms = await self._expiries.times_ms([view.repository_id])
+        ends_ms = await expiry_times_ms(self._states, [view.repository_id])
         return RepositoryPage(
             page.request,
             page.identity,

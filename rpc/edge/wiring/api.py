@@ -12,6 +12,7 @@ from quorepo.rpc.edge.grpc.services.refs.ref_service import RefService
 from quorepo.rpc.edge.grpc.services.repositories.repository_creation import CreationCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_deletion import DeletionCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_downloads import DownloadCalls
+from quorepo.rpc.edge.grpc.services.repositories.repository_fsck import FsckCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_maintenance import MaintenanceCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_queries import QueryCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_service import RepositoryService
@@ -111,7 +112,6 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
     return RepositoryService(  # type: ignore[abstract]  # its constructor sets the handlers
         _creation_calls(parts),
         QueryCalls(
-            expiries=parts.expiries,
             guard=parts.guard,
             reads=parts.reads,
             views=parts.views,
@@ -153,16 +153,14 @@ def _repository_service(parts: ReadPath) -> RepositoryService:
         ),
         MaintenanceCalls(
             guard=parts.guard,
-            history=parts.history,
             erasures=parts.erasures,
             reads=parts.reads,
             retries=parts.retries,
             maintenance=parts.maintenance,
-            views=parts.views,
             tasks=parts.tasks,
             origins=parts.origins,
-            api=parts.config.api,
         ),
+        FsckCalls(parts.guard, parts.history, parts.reads, parts.views, parts.config.api),
         DownloadCalls(
             guard=parts.guard,
             history=parts.history,

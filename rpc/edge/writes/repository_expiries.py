@@ -29,7 +29,7 @@ _KEEP_EXPIRY_LEVEL = 17  # of the option `keep_expiry`
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RepositoryExpiries:
-    """Checks, sets and reads a repository's expiry, the time at which it is deleted.
+    """Checks and sets a repository's expiry, the time at which it is deleted.
 
     Its methods must run inside a request context (`RequestContext`), and take normalized paths.
     """
@@ -112,8 +112,9 @@ class RepositoryExpiries:
         command.set_end.end.CopyFrom(expiry)
         return (await self.core.propose(view.group, command, timeout_s)).repository
 
-    async def times_ms(self, repository_ids: Sequence[str]) -> dict[str, int]:
-        """Returns the expiries of those repositories that have one, in log time."""
-        read = self.states.lookup if len(repository_ids) == 1 else self.states.in_group
-        rows = await read(GROUP_STORAGE, lambda c: expiries_of(c, repository_ids))
-        return {key: row.end_ms for key, row in rows.items()}
+
+async def expiry_times_ms(states: States, repository_ids: Sequence[str]) -> dict[str, int]:
+    """Returns the expiries of those repositories that have one, in log time."""
+    read = states.lookup if len(repository_ids) == 1 else states.in_group
+    rows = await read(GROUP_STORAGE, lambda c: expiries_of(c, repository_ids))
+    return {key: row.end_ms for key, row in rows.items()}

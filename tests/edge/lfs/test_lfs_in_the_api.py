@@ -18,7 +18,7 @@ from support.load.operators import ADA
 import quorepo
 from quorepo import errors
 from quorepo.rpc.client.synchronous.calls import Calls
-from quorepo.rpc.edge.grpc.services.repositories import repository_maintenance
+from quorepo.rpc.edge.grpc.services.repositories import repository_fsck
 from quorepo.storage.errors import LimitExceeded
 from quorepo.types import FileAction
 
@@ -212,7 +212,7 @@ def test_fsck_lists_the_missing_files_of_the_history_but_no_problem(
     assert (report.problems, report.missing_lfs_file_count) == ((), 1)
 
     too_slow = LimitExceeded("the query took too long", limit="api.fsck_timeout_s")
-    monkeypatch.setattr(repository_maintenance, "missing_files", AsyncMock(side_effect=too_slow))
+    monkeypatch.setattr(repository_fsck, "missing_files", AsyncMock(side_effect=too_slow))
     with pytest.raises(errors.LimitExceeded):  # the report would look healthy
         client.repositories.fsck(path)
 

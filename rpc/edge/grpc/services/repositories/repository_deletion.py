@@ -1,4 +1,4 @@
-"""RepositoryService's calls that delete a repository, or concern a deleted one.
+"""RepositoryService's calls that delete, undelete or purge a repository.
 
 `rpc/edge/writes/repository_paths.py` orders the steps between the two Raft groups: it releases the
 path after the repository is deleted.
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorepo.cluster.groups import GROUP_STORAGE
-from quorepo.cluster.state.lookups.usage import summaries
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
@@ -25,16 +24,12 @@ from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.common.conversions import (
-    PageKey,
-    page_size,
     revision_of,
     timestamp,
 )
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
-from quorepo.rpc.edge.grpc.services.repositories.repository_queries import PAGE_SIZE, PAGE_SIZE_MAX
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins, Step
@@ -193,41 +188,6 @@ class DeletionCalls:
         answer = self._undeleted(transfer, result)
         answer.warnings.extend([*slash_warnings(request.path), *warnings])
         return answer
-
-    async def ListDeletedRepositories(
-        self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
-    ) -> repository_pb2.ListDeletedRepositoriesResponse:
-        """Returns a page of deleted repositories, sorted by id."""
-        if caller().reads_all:
-            await self._guard.authorize("delete")
-        key = PageKey("deleted")  # its position is valid for any `below`
-        token = key.key(request.page_token)
-        size = page_size(request.page_size, PAGE_SIZE, PAGE_SIZE_MAX)
-        after = await self._views.confirm_page(context, request.consistency, token)
-        rows, following = await self._visible_repositories.undeletable_page(
-            caller(), after, size, request.below.strip("/")
-        )
-        sizes = await self._reads.states.in_group(
-            GROUP_STORAGE, lambda state: summaries(state, [row.repository_id for row in rows])
-        )
-        found = [
-            repository_pb2.DeletedRepository(
-                repository_id=row.repository_id,
-                path=row.deleted_path or "",
-                delete_time=timestamp(row.deleted_ms or 0),
-                purge_time=timestamp(row.purge_ms or 0),
-                revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
-                pack_bytes=sizes[row.repository_id].pack_bytes,
-                lfs_bytes=sizes[row.repository_id].lfs_bytes,
-            )
-            for row in rows
-        ]
-        count = fitting(found)
-        following = rows[count - 1].repository_id if len(rows) > count else following
-        return repository_pb2.ListDeletedRepositoriesResponse(
-            repositories=found[:count],
-            next_page_token=following and key.token(await self._views.spanning_key(following)),
-        )
 
     async def PurgeRepository(
         self, request: repository_pb2.PurgeRepositoryRequest, context: Context

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
+from quorepo.rpc.edge.writes.repository_expiries import expiry_times_ms
 from quorepo.storage.errors import (
     RepositoryNotFound,
 )
@@ -45,7 +45,6 @@ class QueryCalls:
 
     def __init__(
         self,
-        expiries: RepositoryExpiries,
         guard: Guard,
         reads: Reads,
         views: Views,
@@ -53,7 +52,6 @@ class QueryCalls:
         visible_repositories: VisibleRepositories,
         advertise: AdvertiseSection,
     ) -> None:
-        self._expiries = expiries
         self._guard = guard
         self._reads = reads
         self._views = views
@@ -158,6 +156,41 @@ class QueryCalls:
             checksum=view.row.checksum.hex(), revision=revision_message(view)
         )
 
+    async def ListDeletedRepositories(
+        self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
+    ) -> repository_pb2.ListDeletedRepositoriesResponse:
+        """Returns a page of deleted repositories, sorted by id."""
+        if caller().reads_all:
+            await self._guard.authorize("delete")
+        key = PageKey("deleted")  # its position is valid for any `below`
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, PAGE_SIZE, PAGE_SIZE_MAX)
+        after = await self._views.confirm_page(context, request.consistency, token)
+        rows, following = await self._visible_repositories.undeletable_page(
+            caller(), after, size, request.below.strip("/")
+        )
+        sizes = await self._reads.states.in_group(
+            GROUP_STORAGE, lambda state: summaries(state, [row.repository_id for row in rows])
+        )
+        found = [
+            repository_pb2.DeletedRepository(
+                repository_id=row.repository_id,
+                path=row.deleted_path or "",
+                delete_time=timestamp(row.deleted_ms or 0),
+                purge_time=timestamp(row.purge_ms or 0),
+                revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+                pack_bytes=sizes[row.repository_id].pack_bytes,
+                lfs_bytes=sizes[row.repository_id].lfs_bytes,
+            )
+            for row in rows
+        ]
+        count = fitting(found)
+        following = rows[count - 1].repository_id if len(rows) > count else following
+        return repository_pb2.ListDeletedRepositoriesResponse(
+            repositories=found[:count],
+            next_page_token=following and key.token(await self._views.spanning_key(following)),
+        )
+
     def _is_chosen(
         self, chosen: repository_pb2.RepositoryFilter, path: str, row: RepositoryRow
     ) -> bool:
@@ -180,7 +213,7 @@ class QueryCalls:
     ) -> list[repository_pb2.Repository]:
         """Completes messages with their sizes, their expiry and what depends on rights."""
         ids = [one.repository_id for one in messages]
-        ends_ms = await self._expiries.times_ms(ids)
+        ends_ms = await expiry_times_ms(self._reads.states, ids)
         found = await self._reads.states.in_group(
             GROUP_STORAGE, partial(summaries, repository_ids=ids)
         )

@@ -1,7 +1,7 @@
 """RepositoryService of quorepo.v1: the calls that concern a whole repository.
 
 The handlers are in the other `repository_*` modules, by job: creation, queries, updates, deletion,
-maintenance and downloads.
+maintenance, fsck and downloads.
 """
 
 from __future__ import annotations
