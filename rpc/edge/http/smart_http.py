@@ -107,8 +107,7 @@ class SmartHttp:
         guard: Guard,
         logins: Logins,
         pages: Pages | None,
-        pushes: Pushes,
-        readiness: Readiness,
+        pushes: Pushes | None,  # None in a front
         refused_logins: RefusedLogins,
         stale_reads: StaleReads,
         metrics: EdgeMetrics,
@@ -123,7 +122,6 @@ class SmartHttp:
         self._logins = logins
         self._pages = pages
         self._pushes = pushes
-        self._readiness = readiness
         self._refused_logins = refused_logins
         self._stale_reads = stale_reads
         self._metrics = metrics
@@ -132,12 +130,12 @@ class SmartHttp:
         # By the task that serves a connection.
         self._conversations: WeakKeyDictionary[object, Conversation] = WeakKeyDictionary()
 
-    def routes(self, others: list[web.RouteDef]) -> list[web.RouteDef]:
+    def routes(self, readiness: Readiness, others: list[web.RouteDef]) -> list[web.RouteDef]:
         """Returns the routes of health checks, pages and git, then `others`, then a catch-all."""
         return [
             web.get("/healthz", self.health),
             web.options("/healthz", self.health),
-            *ready_routes(self._readiness),
+            *ready_routes(readiness),
             *([] if self._pages is None else [web.get(self._pages.pattern, self.other)]),
             *self.read_routes(),
             web.post(f"/{PATH}/{RECEIVE_PACK}", self.push, expect_handler=self._expect),
@@ -206,6 +204,7 @@ class SmartHttp:
                 await self._fetches.send_capabilities(path, advertised.body, reply)
                 return await reply.finish()
         else:
+            assert self._pushes is not None, "a front relays pushes"
             client = push_client(request.headers.get("User-Agent", ""))
             advertised = await self._pushes.advertise(path, version, preamble, client)
         if reply.has_only_keepalives:
@@ -296,6 +295,7 @@ class SmartHttp:
     async def _push(
         self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
+        assert self._pushes is not None, "a front relays pushes"
         await self._pushes.receive_pack(identity, path, incoming, reply)
 
     async def _serve(

@@ -44,7 +44,7 @@ class GitCommands:
     fetches: Fetches
     guard: Guard
     history: HistoryReads
-    pushes: Pushes
+    pushes: Pushes | None  # None in a front
     reads: Reads
     stale_reads: StaleReads
     metrics: EdgeMetrics
@@ -175,6 +175,7 @@ class GitCommand:
                 await answer(request, reply)
 
     async def _push(self, path: str, client: Client, reply: SshReply) -> None:
+        assert self._commands.pushes is not None, "a front relays pushes"
         await self._commands.guard.authorize("write", path)
         # git runs OpenSSH, so git's version is unknown, and so is its support for the offer.
         program: PushClient = "git" if "OpenSSH" in self._agent else "any"

@@ -8,7 +8,7 @@ from quorepo.rpc.edge.grpc.services.content.commit_service import CommitService
 from quorepo.rpc.edge.grpc.services.content.diff_service import DiffService
 from quorepo.rpc.edge.grpc.services.content.lfs_service import LfsService
 from quorepo.rpc.edge.grpc.services.refs.ref_log import RefLog
-from quorepo.rpc.edge.grpc.services.refs.ref_service import RefService
+from quorepo.rpc.edge.grpc.services.refs.ref_service import RefService, RefWriteParts
 from quorepo.rpc.edge.grpc.services.repositories.repository_creation import CreationCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_deletion import DeletionCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_downloads import DownloadCalls
@@ -92,14 +92,16 @@ def _ref_service(parts: ReadPath) -> RefService:
         fork_walks=parts.fork_walks,
         guard=parts.guard,
         history=parts.history,
-        lfs_checker=parts.lfs_checker,
         reads=parts.reads,
         ref_log=ref_log,
-        ref_restores=parts.ref_restores,
-        ref_updates=parts.ref_updates,
-        repository_rules=parts.repository_rules,
-        entry_limit=parts.entry_limit,
-        transactions=parts.transactions,
+        write_parts=RefWriteParts(
+            lfs_checker=parts.lfs_checker,
+            ref_restores=parts.ref_restores,
+            ref_updates=parts.ref_updates,
+            repository_rules=parts.repository_rules,
+            entry_limit=parts.entry_limit,
+            transactions=parts.transactions,
+        ),
         views=parts.views,
         visible_refs=parts.visible_refs,
         origins=parts.origins,

@@ -115,7 +115,7 @@ class Edge(MaintenanceParts):
         site = web_site(self, cluster_page.routes())
         calls = connect_routes(self.methods if self.config.api.over_http else None)
         login = login_route(self.auditor, self.directory, self.config)
-        routes = self._smart_http(site).routes([*self._lfs_routes(), *calls, login])
+        routes = self._smart_http(site).routes(self.readiness, [*self._lfs_routes(), *calls, login])
         application = self._application(routes)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)

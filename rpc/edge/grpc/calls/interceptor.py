@@ -164,10 +164,10 @@ class Methods(grpc.GenericRpcHandler):
         directory: Directory,
         guard: Guard,
         logins: Logins,
-        push_slots: PushSlots,
+        push_slots: PushSlots | None,  # None in a front, which serves no writes
         states: States,
         refused_logins: RefusedLogins,
-        retries: Retries,
+        retries: Retries | None,  # None in a front
         failures: Failures,
         stopping: asyncio.Event,
         metrics: EdgeMetrics,
@@ -280,6 +280,7 @@ class Methods(grpc.GenericRpcHandler):
                     # Only a write whose id the client chose can be a retry.
                     request_id = getattr(request, "request_id", "")
                     if request_id and change is not None and not change.has_new_id:
+                        assert self._retries is not None, "a front serves no writes"
                         handler = functools.partial(behaviour, request, context)
                         response = await self._retries.serve(handler, request, ctx)
                     else:
@@ -412,6 +413,7 @@ class Methods(grpc.GenericRpcHandler):
         if change is not None:
             change.identity = identity
         if facts.needs_open_slots:
+            assert self._push_slots is not None, "a front serves no writes"
             self._push_slots.check_open()
 
         client = self._client(context)
@@ -476,6 +478,7 @@ class Methods(grpc.GenericRpcHandler):
             log.exception("call failed", exc_info=error)
             error = QuorepoError("internal error; the node's log has the details")
         if change is not None:
+            assert self._retries is not None, "a front serves no writes"
             request_id = getattr(change.request, "request_id", "")
             is_shed = isinstance(error, _TooManyCalls)  # that must stay cheap
             error = await self._retries.final_error(
