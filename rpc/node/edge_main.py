@@ -69,9 +69,11 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
             open_edge(config, core, file_users, on_fatal=fail, changes=changes, front_count=fronts)
         )
         # The first worker has shown that workers can start here, and a job gets another at once.
-        await edge.workers.end_idle_workers()
-        tls = listener_certificates(config, edge.metrics)
-        edge.node_reports.certificates += [certificate.report for certificate in tls.values()]
+        await edge.pools.workers.end_idle_workers()
+        tls = listener_certificates(config, edge.base.metrics)
+        edge.health.node_reports.certificates += [
+            certificate.report for certificate in tls.values()
+        ]
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
         if "http" in tls:
             edge.fronts.credentials = tls["http"].credentials
@@ -79,15 +81,15 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         grpc_tls = tls["grpc"].grpc_credentials if "grpc" in tls else None
         grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)
         await grpc_server.start()
-        config_watch = ConfigWatch(edge.fsck, edge.metrics, config, config_path)
-        edge.node_reports.config_watch = config_watch
+        config_watch = ConfigWatch(edge.checks.fsck, edge.base.metrics, config, config_path)
+        edge.health.node_reports.config_watch = config_watch
         jobs = [*(each.job() for each in tls.values()), config_watch.job(), *edge.jobs()]
-        await stack.enter_async_context(edge.job_runner.running(jobs))
+        await stack.enter_async_context(edge.base.job_runner.running(jobs))
         loop.add_signal_handler(signal.SIGHUP, _reload, config_watch, *tls.values())
         report_listening()
         beat_on_loop(loop)
         freeze_imports()
-        stack.enter_context(watch_loop_lag(edge.metrics.loop_lag.observe))
+        stack.enter_context(watch_loop_lag(edge.base.metrics.loop_lag.observe))
         log.info(
             "edge is serving",
             extra=fields(

@@ -53,7 +53,7 @@ class EdgeStop:
         remains of them.
         """
         node = self.edge.config.node
-        await self.edge.readiness.leave()
+        await self.edge.health.readiness.leave()
         if failed.is_set() or not (node.stop_delay_s or self._writes()):
             return
         async with asyncio.TaskGroup() as group:
@@ -69,12 +69,12 @@ class EdgeStop:
 
     async def close(self) -> None:
         """Stops the servers, and gives the remaining requests a short grace time (step 3)."""
-        self.edge.job_runner.begin_stop()
-        self.edge.stopping.set()
+        self.edge.base.job_runner.begin_stop()
+        self.edge.base.stopping.set()
 
         async def stop_api() -> None:
             await self.grpc.stop(_GRPC_GRACE_S)
-            await self.edge.imports.close()
+            await self.edge.importing.imports.close()
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.http.cleanup())
@@ -82,7 +82,7 @@ class EdgeStop:
             group.create_task(stop_api())
             if self.ssh is not None:
                 group.create_task(self.ssh.stop(READS_GRACE_S))
-            group.create_task(self.edge.tasks.drain(READS_GRACE_S))
+            group.create_task(self.edge.base.tasks.drain(READS_GRACE_S))
         await self.edge.fronts.stop("flush")  # only now have their gRPC calls ended
 
     async def _wait_for_writes(self, failed: asyncio.Event, timeout_s: float) -> None:
@@ -96,7 +96,9 @@ class EdgeStop:
             await _wait(failed, _POLL_INTERVAL_S)
 
     def _writes(self) -> int:
-        contexts = (ctx for ctx in self.edge.guard.contexts if isinstance(ctx, AuditedRequest))
+        contexts = (
+            ctx for ctx in self.edge.access.guard.contexts if isinstance(ctx, AuditedRequest)
+        )
         running = sum(ctx.is_change or ctx.fills_cache for ctx in contexts)
         return running + len(self.edge.ssh_commands.lfs_uploads)
 
@@ -105,7 +107,7 @@ class EdgeStop:
 
         The core tries again when it stops.
         """
-        core = self.edge.core
+        core = self.edge.base.core
         try:
             status = await core.status(CORE_TIMEOUT_S, this_node_only=True)
             for led in (group.group for group in status.groups if group.role == "leader"):

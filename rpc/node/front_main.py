@@ -36,7 +36,8 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.request.failures import exit_at_once
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-    from quorepo.rpc.edge.wiring.front import Front
+    from quorepo.rpc.edge.wiring.base import wire_base
+    from quorepo.rpc.edge.wiring.front import CACHE_FRACTION, wire_front
     from quorepo.storage.processes.garbage import freeze_imports
 
     def fail(error: FatalError) -> None:
@@ -50,19 +51,19 @@ async def _serve(arguments: argparse.Namespace) -> int:
     start_logging(arguments.name, config.node.name, config.log)
     core = CoreClient(runtime_dir / "core.sock", config.proposals, config.node.data_dir)
     users = load_users(config.auth.tokens_file)
-    front = Front(config, core, users, fail, Changes(arguments.changes_fd))
-    front.wire(joined, arguments.fronts)
+    base = wire_base(config, core, users, fail, Changes(arguments.changes_fd), CACHE_FRACTION)
+    front = wire_front(base, joined, arguments.fronts)
     jobs, tls, ssh = [*front.vital_jobs(), *front.jobs()], None, None
     if config.http.tls is not None:
         tls = SwitchingContext(ssl.PROTOCOL_TLS_SERVER)  # the edge sends the credentials
     if config.listen.ssh is not None:
         host_keys, _ = load_ssh_credentials(config)
-        ssh = front.ssh_server(front.ssh_routing.serve, config.listen.ssh, host_keys)
+        ssh = front.ssh_server(config.listen.ssh, host_keys)
     http = await start_server(front.git_application(runtime_dir), None)
     servers = FrontServers(
-        joined.handover, http, tls, ssh, front.stopping, front.tasks, front.traces
+        joined.handover, http, tls, ssh, base.stopping, base.tasks, front.access.traces
     )
-    async with front.job_runner.running(jobs):
+    async with base.job_runner.running(jobs):
         servers.start()
         report_listening()
         freeze_imports()
@@ -70,7 +71,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
         with watch_loop_lag(lambda _lag_s: None):  # it logs; the metric is the edge's
             await joined.link.serve(
                 {**front.handlers, Stop: servers.stop, UseCredentials: servers.use_credentials},
-                front.failures,
+                base.failures,
             )
         os._exit(EXIT_OK)
 

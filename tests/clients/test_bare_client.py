@@ -143,7 +143,7 @@ def test_a_clone_that_fails_is_cut_off(
     server: EdgeUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a band there is no word for a failure, and silence would be a complete answer."""
-    run = server.edge.workers.run
+    run = server.edge.pools.workers.run
     failed: list[str] = []
 
     async def failing(job: Job[Any], *arguments: Any) -> Any:
@@ -152,7 +152,7 @@ def test_a_clone_that_fails_is_cut_off(
         failed.append(job.name)
         raise Unavailable("the worker process died")
 
-    monkeypatch.setattr(server.edge.workers, "run", failing)
+    monkeypatch.setattr(server.edge.pools.workers, "run", failing)
     with pytest.raises(ConnectionError):
         fetch(server, path, [work.head()], [])
     assert failed

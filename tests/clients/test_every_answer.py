@@ -255,7 +255,7 @@ class ShortReply:
 )
 def test_a_push_fails_if_its_report_does_not_arrive(user, client, monkeypatch, until, is_cut):
     """The missing part has a refusal. A proxy that speaks HTTP/1.0 turns a cut into an end."""
-    pushes, replies = user.server.edge.pushes, []
+    pushes, replies = user.server.edge.writes.pushes, []
     receive_pack = pushes.receive_pack
     # If the answer ends inside a side-band packet, JGit loops forever. So long as HTTP reports no
     # error, git 2.12 waits forever for the rest.

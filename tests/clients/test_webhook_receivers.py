@@ -45,7 +45,7 @@ def node(api):
 @pytest.fixture(scope="module")
 def bodies(node):
     config = node.edge.config
-    return GithubEvents(node.edge.history, config.advertise, config.api, config.git)
+    return GithubEvents(node.edge.content.history, config.advertise, config.api, config.git)
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +68,7 @@ def told(node, bodies, tmp_path_factory):
         change = Event.RefChange(name=b"refs/heads/main", old_oid=old, new_oid=new)
 
         async def made():
-            view = await node.edge.reads.open(APP)
+            view = await node.edge.replica.reads.open(APP)
             return await bodies.push(view, Event(path=APP, repository_id=ID, actor="ann"), change)
 
         return read(node.do(made())), old, new
@@ -141,7 +141,7 @@ def test_a_repository_of_sha256(api, bodies, tmp_path):
     work.git("push", node.url("long"), "main")
     oid = work.git("rev-parse", "main").stdout.strip()
     change = Event.RefChange(name=b"refs/heads/\xff", new_oid=oid)
-    view = node.do(node.edge.reads.open("long"))
+    view = node.do(node.edge.replica.reads.open("long"))
     push = received(node.do(bodies.push(view, Event(path="long", repository_id=ID), change)))
     assert (push["before"], push["head_commit"]["id"]) == ("0" * 64, oid)
     assert push["ref"] == "refs/heads/\\xff"

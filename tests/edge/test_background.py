@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import datetime
 import logging
+import operator
 import os
 import tempfile
 import time
@@ -51,12 +52,12 @@ def node(api, monkeypatch):
 def fatal(node, monkeypatch):
     """The errors that would have ended the process."""
     errors = []
-    monkeypatch.setattr(node.edge.job_runner, "on_fatal", errors.append)
+    monkeypatch.setattr(node.edge.base.job_runner, "on_fatal", errors.append)
     return errors
 
 
 def sample(node, metric, job):
-    return node.edge.metrics.registry.get_sample_value(metric, {"name": job.name})
+    return node.edge.base.metrics.registry.get_sample_value(metric, {"name": job.name})
 
 
 def failing_first(job, *errors):
@@ -88,8 +89,10 @@ def jobs_of_the_process(edge, folder):
         (folder / name).write_bytes(content)
     tls = ListenerTls(certificate_file=folder / "certificate", key_file=folder / "key")
     return [
-        ListenerCertificate("http", tls, edge.config.cluster.tls, (), edge.metrics).job(),
-        ConfigWatch(edge.fsck, edge.metrics, edge.config, folder / "quorepo.toml").job(),
+        ListenerCertificate("http", tls, edge.config.cluster.tls, (), edge.base.metrics).job(),
+        ConfigWatch(
+            edge.checks.fsck, edge.base.metrics, edge.config, folder / "quorepo.toml"
+        ).job(),
         # Under another name, because the server that runs has this job too.
         dataclasses.replace(edge.grpc_server("127.0.0.1:1")._readiness_job(), name="readiness 2"),
     ]
@@ -157,7 +160,7 @@ def test_health_names_a_job_while_it_keeps_failing(node, client, caplog):
         return 1 / divisors[0]
 
     def problems():
-        found = node.do(node.edge.health_watch.check()).assessment.problems
+        found = node.do(node.edge.health.health_watch.check()).assessment.problems
         return [problem.what for problem in found if problem.kind == "job_failing"]
 
     job = BackgroundJob("sums", divide, 0.01)
@@ -174,7 +177,9 @@ def test_health_names_a_job_while_it_keeps_failing(node, client, caplog):
 
 @pytest.mark.parametrize("error", [Unavailable("no state yet"), NotDue("not yet")], ids=repr)
 def test_a_wait_is_logged_once_while_it_lasts_and_is_no_failure(node, caplog, error):
-    job, left = failing_first(node.edge.expiry.job(), error, error, error, None, error, error, None)
+    job, left = failing_first(
+        node.edge.maintenance.expiry.job(), error, error, error, None, error, error, None
+    )
     with caplog.at_level(logging.INFO), node.running(job):
         failures = sample(node, FAILURES, job)
         eventually(lambda: not left)
@@ -215,7 +220,7 @@ def test_a_token_ends_though_the_file_keeps_its_size_and_time(node, tmp_path):
 
 def failing(node):
     async def ask():
-        return node.edge.job_runner.failing()
+        return node.edge.base.job_runner.failing()
 
     return node.do(ask())
 
@@ -235,7 +240,7 @@ def test_a_job_that_hangs_is_named_until_it_goes_on(node, fatal, caplog):
 
 def test_an_audit_that_cannot_write_is_named_and_ends_no_process(node, fatal, tmp_path):
     (folder := tmp_path / "audit").touch()
-    trail = Trail(folder, 2**20, node.edge.disk, node.edge.clock.now_ms)
+    trail = Trail(folder, 2**20, node.edge.replica.disk, node.edge.base.clock.now_ms)
     trail.reads.count(Entry(action="fetch"))
     with node.running(dataclasses.replace(trail.job(), interval_s=0.01)):
         assert eventually(lambda: failing(node)) == ["audit"]
@@ -269,15 +274,15 @@ def test_jobs_that_write_stop_first_and_the_others_in_reverse_order(node):
         return BackgroundJob(name, nothing, 0.01, close=close, **how)
 
     with node.running(job("first"), job("writes", stops_first=True), job("last")):
-        node.loop.call_soon_threadsafe(node.edge.job_runner.begin_stop)
+        node.loop.call_soon_threadsafe(node.edge.base.job_runner.begin_stop)
         assert eventually(lambda: closed) == ["writes"]
     assert closed == ["writes", "last", "first"]
 
 
-@pytest.mark.parametrize("part", ["expiry", "dispatch", "mirror_runner"])
+@pytest.mark.parametrize("part", ["maintenance.expiry", "webhooks.dispatch", "mirrors.runner"])
 def test_an_idle_job_reads_no_state_until_the_next_change(node, part, monkeypatch):
     edge, looks = node.edge, []
-    in_thread = edge.states.in_thread
+    in_thread = edge.replica.states.in_thread
 
     def noted(read):
         looks.append(time.monotonic())
@@ -288,10 +293,10 @@ def test_an_idle_job_reads_no_state_until_the_next_change(node, part, monkeypatc
 
     with tempfile.TemporaryFile() as file:
         changes = Changes(file.fileno())
-    monkeypatch.setattr(edge.job_runner, "changes", changes)
-    monkeypatch.setattr(edge.states, "changes", changes)
-    monkeypatch.setattr(edge.states, "in_thread", noted)
-    job = dataclasses.replace(getattr(edge, part).job(), interval_s=0.01)
+    monkeypatch.setattr(edge.base.job_runner, "changes", changes)
+    monkeypatch.setattr(edge.replica.states, "changes", changes)
+    monkeypatch.setattr(edge.replica.states, "in_thread", noted)
+    job = dataclasses.replace(operator.attrgetter(part)(edge).job(), interval_s=0.01)
     with node.running(job):
         eventually(rests, timeout_s=15, what="a rest")
         rested = time.time()
@@ -307,8 +312,8 @@ def test_health_names_an_overdue_job_until_it_has_run(node, client):
         Schedule(data_dir, name, 7 * 86400, clock=lambda: time.time() - 8 * 86400).start()
 
     def problems():
-        node.do(node.edge.node_reports.job().step())
-        found = node.do(node.edge.health_watch.check()).assessment.problems
+        node.do(node.edge.health.node_reports.job().step())
+        found = node.do(node.edge.health.health_watch.check()).assessment.problems
         return [problem.what for problem in found if problem.kind == "job_overdue"]
 
     async def step():

@@ -46,9 +46,9 @@ class Node:
     def follow(self, server):
         self.server = server
         self.watch = ConfigWatch(
-            server.edge.fsck, server.edge.metrics, server.edge.config, self.path
+            server.edge.checks.fsck, server.edge.base.metrics, server.edge.config, self.path
         )
-        server.edge.node_reports.config_watch = self.watch
+        server.edge.health.node_reports.config_watch = self.watch
         self.check()
 
     def check(self, content=None):
@@ -63,10 +63,10 @@ class Node:
         self.server.do(refresh())
 
     def severity(self):
-        return self.server.edge.fsck.policy("team/app").severity("missingSpaceBeforeDate")
+        return self.server.edge.checks.fsck.policy("team/app").severity("missingSpaceBeforeDate")
 
     def failed(self):
-        registry = self.server.edge.metrics.registry
+        registry = self.server.edge.base.metrics.registry
         return registry.get_sample_value("quorepo_config_reloads_total", {"result": "failed"})
 
 
@@ -121,7 +121,7 @@ def test_what_needs_a_restart_is_named_and_not_taken(node, caplog):
 def test_health_names_a_setting_for_as_long_as_it_waits_for_a_restart(node):
     async def pending():
         own = cluster_pb2.NodeStatus(name="n1")
-        node.server.edge.node_reports.add_reports([own], core_pb2.CoreStatus())
+        node.server.edge.health.node_reports.add_reports([own], core_pb2.CoreStatus())
         return list(pending_restarts([own]))
 
     node.check(node.before + '[git]\nhidden_refs = ["refs/internal"]\n' + STRICT)

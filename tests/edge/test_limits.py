@@ -242,7 +242,7 @@ def test_more_builds_than_slots_wait_until_their_queue_is_full(
 ) -> None:
     pack, oid = blobs(b"content")
     push(server, path, commands(f"{ZERO} {oid.hex()} refs/tags/x") + pack)
-    run = server.edge.workers.run
+    run = server.edge.pools.workers.run
     running = asyncio.Event()
     released = asyncio.Event()
 
@@ -254,13 +254,13 @@ def test_more_builds_than_slots_wait_until_their_queue_is_full(
     def ask(*lines: str) -> bytes:
         return fetch(server, path, f"want {oid.hex()}", *lines, "done").body
 
-    monkeypatch.setattr(server.edge.workers, "run", held)
+    monkeypatch.setattr(server.edge.pools.workers, "run", held)
     with ThreadPoolExecutor(2) as pool:
         try:
             first = pool.submit(ask)
             eventually(running.is_set, what="a worker is asked")
             second = pool.submit(ask, "filter blob:none")
-            eventually(lambda: b"quorepo_fetches_waiting 1.0" in server.edge.metrics.text())
+            eventually(lambda: b"quorepo_fetches_waiting 1.0" in server.edge.base.metrics.text())
             third = ask("filter tree:0")
         finally:
             server.loop.call_soon_threadsafe(released.set)

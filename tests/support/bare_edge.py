@@ -17,7 +17,8 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Proof, Resource
-from quorepo.rpc.edge.wiring.edge import Edge
+from quorepo.rpc.edge.wiring.base import wire_base
+from quorepo.rpc.edge.wiring.edge import wire_edge
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.workers.jobs import JobContext
 from quorepo.v1.rule_pb2 import Rule
@@ -65,14 +66,14 @@ class BareEdge:
         self.core = core
         self.worker_jobs = []
         self._is_elsewhere = False
-        edge.workers.run = self._run_job
+        edge.pools.workers.run = self._run_job
 
     async def _run_job(self, job, repository, timeout_s, on_progress=None):
         self.worker_jobs.append(job)
         return job.run(JobContext(repository, self.edge.config.limits, lambda text: None))
 
     def request(self, identity):
-        return RequestContext(self.edge.guard, identity)
+        return RequestContext(self.edge.access.guard, identity)
 
     def apply(self, group, origin=None, **body):
         command = (origin or Origin.of_node("test")).command()
@@ -130,7 +131,7 @@ class BareEdge:
         digest = token_digest(TOKEN_PREFIX + name)
         self.change_access(add_user={"token": {"user": name, "kind": "token", "digest": digest}})
 
-        identity = self.edge.logins.again(Identity(name, proof=Proof("token", digest)))
+        identity = self.edge.access.logins.again(Identity(name, proof=Proof("token", digest)))
         if role:
             self.grant(identity.user, role, place)
         return identity
@@ -162,14 +163,19 @@ async def bare_edge(folder):
     """Yields a `BareEdge`. Its directory is never due by the clock."""
     config = edge_config(folder / "data")
     core = LaggingCore(config.node.data_dir)
-    edge = Edge(config, core, FileUsers({"admin": TOKEN}), mock.Mock(), None)
-    edge.wire(0)
-    edge.fetch_files.clear()
+    base = wire_base(config, core, FileUsers({"admin": TOKEN}), mock.Mock(), None)
+    edge = wire_edge(base, front_count=0)
+    edge.replica.fetch_files.clear()
 
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(core.close)
-        for part in (edge.states, edge.sender, edge.webhook_sender, edge.directory):
+        for part in (
+            edge.replica.states,
+            edge.external.sender,
+            edge.webhooks.sender,
+            edge.replica.directory,
+        ):
             stack.callback(part.close)
-        stack.push_async_callback(edge.tasks.drain, 10.0)
+        stack.push_async_callback(edge.base.tasks.drain, 10.0)
         stack.enter_context(mock.patch.object(Directory, "is_due", False))
         yield BareEdge(edge, core)

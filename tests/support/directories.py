@@ -23,7 +23,7 @@ def without_state():
 def cut_off(node, *, is_stale=False):
     """Within the block the node knows that it has no majority; if stale, for too long."""
     with (
-        mock.patch.object(node.edge.directory, "is_cut_off", True),
+        mock.patch.object(node.edge.replica.directory, "is_cut_off", True),
         mock.patch.object(Directory, "is_stale", is_stale),
     ):
         yield

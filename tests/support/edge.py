@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import inspect
 import socket
 import threading
 from collections.abc import Coroutine, Iterator
@@ -53,7 +54,7 @@ class EdgeUnderTest:
     def running(self, *jobs: BackgroundJob) -> Iterator[None]:
         """Runs background jobs within the block. By itself the edge runs only the vital ones."""
         stack = contextlib.AsyncExitStack()
-        self.start(stack.enter_async_context(self.edge.job_runner.running(jobs)))
+        self.start(stack.enter_async_context(self.edge.base.job_runner.running(jobs)))
         try:
             yield
         finally:
@@ -62,13 +63,13 @@ class EdgeUnderTest:
     def settle(self) -> None:
         """Waits until no git request is being served, and no work goes on without its client."""
         self.settle_requests()
-        self.do(self.edge.tasks.drain(10.0))
+        self.do(self.edge.base.tasks.drain(10.0))
 
     def settle_requests(self) -> None:
         """Waits until no git request is being served."""
 
         def idle() -> bool:
-            gauge = self.edge.metrics.in_flight
+            gauge = self.edge.base.metrics.in_flight
             return all(
                 gauge.labels(service)._value.get() == 0
                 for service in ("git-upload-pack", "git-receive-pack")
@@ -79,12 +80,12 @@ class EdgeUnderTest:
     @contextlib.contextmanager
     def push_slots_held(self, user: str = "admin") -> Iterator[None]:
         """Within the block the user has all slots but the reserve, so its next push must wait."""
-        slots, count = self.edge.push_slots, self.edge.config.workers.queue_max
+        slots, count = self.edge.pools.push_slots, self.edge.config.workers.queue_max
         ended = asyncio.Event()
 
         async def hold() -> None:
             async with contextlib.AsyncExitStack() as stack:
-                with RequestContext(self.edge.guard, Identity(user)):
+                with RequestContext(self.edge.access.guard, Identity(user)):
                     for _ in range(count):
                         await stack.enter_async_context(slots.take())
                 await ended.wait()
@@ -99,11 +100,13 @@ class EdgeUnderTest:
 
     def uploads(self) -> list[str]:
         """What incoming pushes have left in quarantine."""
-        return sorted(p.name for p in self.edge.states.layout(1).quarantine.glob("upload-*"))
+        return sorted(
+            p.name for p in self.edge.replica.states.layout(1).quarantine.glob("upload-*")
+        )
 
     def fetch_files(self) -> list[str]:
         """What fetches have left behind, finished answers that are kept not counted."""
-        kept = self.edge.fetch_cache.paths()
+        kept = self.edge.replica.fetch_cache.paths()
         folder = self.edge.config.node.data_dir / "tmp"
         return sorted(path.name for path in folder.iterdir() if path not in kept)
 
@@ -111,6 +114,11 @@ class EdgeUnderTest:
 def _without_caller[T](coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     future = contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, loop)
     return future.result(timeout=60)
+
+
+def wired_again(step, edge):
+    """Returns new components of one step of the wiring, as a restart or another node has them."""
+    return step(*(getattr(edge, name) for name in inspect.signature(step).parameters))
 
 
 def edge_config(data_dir: Path, **sections: dict[str, Any]) -> NodeConfig:

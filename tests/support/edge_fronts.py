@@ -5,31 +5,38 @@ They use the real sockets and messages.
 
 import asyncio
 import contextlib
+import dataclasses
 import tempfile
 from pathlib import Path
 
+from quorepo.rpc.edge.background import JobRunner
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.handover import HTTP, Endpoint, join_edge
 from quorepo.rpc.edge.fronts.servers import FrontServers
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.memory_caches import MemoryCaches
+from quorepo.rpc.edge.reads.member_settings import MemberSettings
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-from quorepo.rpc.edge.wiring.front import Front
+from quorepo.rpc.edge.wiring.front import CACHE_FRACTION, wire_front
 
 
-class _Front(Front):
-    """Uses those parts of the edge through which tests set the time and the users, and count."""
-
-    def __init__(self, edge):
-        self.edge = edge
-        super().__init__(
-            edge.config, edge.core, edge.users_file.users, edge.failures.on_fatal, None
-        )
-
-    def __setattr__(self, name, value):
-        is_shared = name in ("clock", "metrics", "stopping", "users_file")
-        super().__setattr__(name, getattr(self.edge, name) if is_shared else value)
-        if name == "directory":
-            value.now_ms = lambda: self.edge.directory.now_ms()  # which a test may patch later
+def _front_of(edge, joined):
+    """Builds a front that shares the edge's clock, users and metrics, which tests set and read."""
+    base = edge.base
+    base = dataclasses.replace(
+        base,
+        changes=None,
+        member_settings=MemberSettings(edge.config),
+        tasks=Tasks(),
+        shedding=asyncio.Event(),
+        memory=MemoryCaches(CACHE_FRACTION),
+        job_runner=JobRunner(base.core, base.metrics, base.failures.on_fatal, None),
+    )
+    front = wire_front(base, joined, edge.fronts.count)
+    # A test may patch the edge's method later.
+    front.replica.directory.now_ms = lambda: edge.replica.directory.now_ms()
+    return front
 
 
 async def _no_figures(_asked, _call):
@@ -38,25 +45,25 @@ async def _no_figures(_asked, _call):
 
 async def _run_front(edge, runtime_dir):
     joined = await join_edge(runtime_dir)
-    front = _Front(edge)
-    front.wire(joined, edge.fronts.count)
+    front = _front_of(edge, joined)
+    base = front.base
     async with contextlib.AsyncExitStack() as stack:
         channel = stack.enter_context(joined.handover.channel)
         stack.callback(asyncio.get_running_loop().remove_reader, channel.fileno())
-        stack.callback(front.states.close)
-        stack.callback(front.directory.close)
-        if front.traces is not None:
-            stack.push_async_callback(front.traces.close)
-        await stack.enter_async_context(front.job_runner.running(front.vital_jobs()))
+        stack.callback(front.replica.states.close)
+        stack.callback(front.replica.directory.close)
+        if front.access.traces is not None:
+            stack.push_async_callback(front.access.traces.close)
+        await stack.enter_async_context(base.job_runner.running(front.vital_jobs()))
         http = await start_server(front.git_application(runtime_dir), None)
         stack.push_async_callback(http.cleanup)
         ssh = None
         if address := edge.config.listen.ssh:
             host_keys, _ = load_ssh_credentials(edge.config)
-            ssh = front.ssh_server(front.ssh_routing.serve, address, host_keys)
+            ssh = front.ssh_server(address, host_keys)
             stack.push_async_callback(ssh.stop, 10.0)
-        FrontServers(joined.handover, http, None, ssh, front.stopping, front.tasks, None).start()
-        await joined.link.serve(front.handlers | {messages.GetMetrics: _no_figures}, front.failures)
+        FrontServers(joined.handover, http, None, ssh, base.stopping, base.tasks, None).start()
+        await joined.link.serve(front.handlers | {messages.GetMetrics: _no_figures}, base.failures)
 
 
 @contextlib.asynccontextmanager

@@ -133,25 +133,25 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
         def discard(self, ctx: RequestContext) -> None:  # type: ignore[override]
             super().discard(ctx)
             used.update(ctx.used.values())
-            if any(other._task is not None for other in self) or edge.tasks._running:
+            if any(other._task is not None for other in self) or edge.base.tasks._running:
                 return
             for repository_id in list(used):
-                lease = edge.loads._leases.get((tier.layout.group, repository_id))
+                lease = edge.replica.loads._leases.get((tier.layout.group, repository_id))
                 if lease is not None and lease.jobs:
                     continue
                 used.remove(repository_id)
-                edge.loads.give_up(tier.layout.group, repository_id)
-                readers = edge.loads._lfs_readers.values()
+                edge.replica.loads.give_up(tier.layout.group, repository_id)
+                readers = edge.replica.loads._lfs_readers.values()
                 tier.take_away(repository_id, {oid.hex() for _, oids in readers for oid in oids})
-            edge.reads.close_removed_packs()
+            edge.replica.reads.close_removed_packs()
 
     def is_leased(repository: PackSetDescription) -> bool:
         """Loads for a test that looks into a view's packs itself."""
         if threading.current_thread() is threading.main_thread():
-            asyncio.run_coroutine_threadsafe(edge.loads.need(repository), loop).result()
-        return Loads.is_leased(edge.loads, repository)
+            asyncio.run_coroutine_threadsafe(edge.replica.loads.need(repository), loop).result()
+        return Loads.is_leased(edge.replica.loads, repository)
 
     loop = asyncio.get_running_loop()
-    edge.loads.is_leased = is_leased  # type: ignore[method-assign]
-    edge.loads.is_on = True
-    edge.guard.contexts = Contexts()
+    edge.replica.loads.is_leased = is_leased  # type: ignore[method-assign]
+    edge.replica.loads.is_on = True
+    edge.access.guard.contexts = Contexts()

@@ -15,7 +15,7 @@ def raise_level(under_test, level=LEVEL):
     """Finishes the upgrade of a fake core that began at an older level."""
 
     async def propose():
-        command = under_test.edge.origins.new("node").command()
+        command = under_test.edge.base.origins.new("node").command()
         command.raise_level.level = level
         await under_test.core.propose(0, command, 10)
 

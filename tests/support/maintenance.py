@@ -27,8 +27,14 @@ def run_maintenance(api: Api, path: str, kind: str, **arguments: Any) -> Mainten
     edge = api.under_test.edge
 
     async def work() -> MaintenanceOutcome:
-        method: Any = edge.maintenance.optimize if kind == "optimize" else edge.maintenance.prune
-        outcome: MaintenanceOutcome = await method(path, edge.origins.new("admin"), **arguments)
+        method: Any = (
+            edge.maintenance.consolidation.optimize
+            if kind == "optimize"
+            else edge.maintenance.consolidation.prune
+        )
+        outcome: MaintenanceOutcome = await method(
+            path, edge.base.origins.new("admin"), **arguments
+        )
         return outcome
 
     return api.under_test.do(work())
@@ -38,32 +44,41 @@ async def optimize_elsewhere(api: Api, path: str) -> None:
     """As another node does it, once."""
     api.under_test.core.before_replacement = None
     edge = api.under_test.edge
-    lock, edge.pack_switch.lock = edge.pack_switch.lock, asyncio.Lock()
+    lock, edge.maintenance.pack_switch.lock = edge.maintenance.pack_switch.lock, asyncio.Lock()
     try:
-        await edge.maintenance.optimize(path, edge.origins.new("other"), incremental=True)
+        await edge.maintenance.consolidation.optimize(
+            path, edge.base.origins.new("other"), incremental=True
+        )
     finally:
-        edge.pack_switch.lock = lock
+        edge.maintenance.pack_switch.lock = lock
 
 
 @contextlib.contextmanager
 def looked_after(folder: Path, **storage: Any) -> Iterator[EdgeUnderTest]:
     """A leader that looks for what to consolidate all the time."""
     config = edge_config(folder / "data", storage={"consolidation_interval_s": 0.05, **storage})
-    with running_edge(config) as server, server.running(*server.edge.maintenance.jobs()):
+    with (
+        running_edge(config) as server,
+        server.running(*server.edge.maintenance.consolidation.jobs()),
+    ):
         yield server
 
 
 def packs_of(server: EdgeUnderTest, path: str = "r") -> list[bytes]:
-    digests: list[bytes] = server.do(server.edge.reads.open(path)).pack_digests
+    digests: list[bytes] = server.do(server.edge.replica.reads.open(path)).pack_digests
     return digests
 
 
 def shrink_job(server: EdgeUnderTest):
-    [job] = (job for job in server.edge.maintenance.jobs() if job.name == "full repositories")
+    [job] = (
+        job
+        for job in server.edge.maintenance.consolidation.jobs()
+        if job.name == "full repositories"
+    )
     return job
 
 
 def shrink_full_repositories(server: EdgeUnderTest) -> None:
     """Runs the merges that writes under a size limit or quota have asked for."""
-    while server.edge.rule_checker.full:
+    while server.edge.checks.rule_checker.full:
         server.do(shrink_job(server).step())

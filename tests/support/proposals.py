@@ -37,19 +37,19 @@ async def proposed(node, resource, *changes, by=ADMIN, brings=None, marks=(), **
 
     `brings` is a `Commit`, or a pack that no check may open. `marks` are fields of `Verified`.
     """
-    view = await node.edge.reads.find(resource.path, consistency="local")
+    view = await node.edge.replica.reads.find(resource.path, consistency="local")
     target = Target(resource.path, view, ObjectFormat.SHA1)
     if isinstance(brings, Commit):
         creation = RefChange(b"refs/heads/topic", brings.oid, None)
-        verification = node.edge.verifier.begin([creation], print)
-        upload = node.edge.states.layout(STORAGE).new_upload()
+        verification = node.edge.checks.verifier.begin([creation], print)
+        upload = node.edge.replica.states.layout(STORAGE).new_upload()
         verified = await verification.verify_upload(target, upload, held=brings.pack)
         node.worker_jobs.clear()
     else:
         verified = Verified(target, [brings] if brings else [])
 
     usual = Proposal(
-        Origin.new(RequestContext(node.edge.guard, by), by.user),
+        Origin.new(RequestContext(node.edge.access.guard, by), by.user),
         Reservation(*resource, STORAGE),
         dataclasses.replace(verified, **dict.fromkeys(marks, True)),
         changes,
@@ -68,7 +68,7 @@ def store(node, proposal):
 
 
 async def check(node, *arguments, **named):
-    return await node.edge.gate.check(await proposed(node, *arguments, **named))
+    return await node.edge.checks.gate.check(await proposed(node, *arguments, **named))
 
 
 async def refused(node, *arguments, **named):

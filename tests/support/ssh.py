@@ -41,7 +41,7 @@ class SshUnderTest:
         return f"ssh://git@127.0.0.1:{self.port}/{path}"
 
     def logins(self, result: str) -> float:
-        return float(self.server.edge.metrics.ssh_logins.labels(result)._value.get())
+        return float(self.server.edge.base.metrics.ssh_logins.labels(result)._value.get())
 
 
 def make_key(path: Path) -> str:

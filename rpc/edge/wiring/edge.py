@@ -1,8 +1,9 @@
-"""Completes an edge with its jobs and servers, and starts and stops it. Tests use it too."""
+"""Assembles an edge from the steps of this package, and starts and stops it."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,7 +22,7 @@ from quorepo.rpc.edge.fronts.api_calls import CallSpreader
 from quorepo.rpc.edge.fronts.edge_calls import EdgeCalls
 from quorepo.rpc.edge.fronts.handover import SSH, Endpoint
 from quorepo.rpc.edge.fronts.link import Handlers, Link
-from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferService
+from quorepo.rpc.edge.fronts.pool import Fronts
 from quorepo.rpc.edge.grpc.transport.connect import connect_routes
 from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
 from quorepo.rpc.edge.http.http_server import metrics_application
@@ -31,110 +32,179 @@ from quorepo.rpc.edge.reads.pack_readers import readers_job
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import exit_at_once
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
+from quorepo.rpc.edge.ssh.commands import SshCommands
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.web.cluster_page import ClusterPage
-from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods
-from quorepo.rpc.edge.wiring.edge_api import edge_services
-from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
+from quorepo.rpc.edge.wiring.access import AccessParts, wire_access
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts, wire_base, wire_replica
+from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts, wire_checks, wire_policy
+from quorepo.rpc.edge.wiring.edge_api import ApiParts, wire_api
+from quorepo.rpc.edge.wiring.external import ExternalParts, edge_logins, wire_external
+from quorepo.rpc.edge.wiring.health import HealthParts, connect_gauges, wire_health
+from quorepo.rpc.edge.wiring.http_handlers import (
+    http_application,
+    lfs_handlers,
+    smart_http_handlers,
+)
+from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts, wire_maintenance
+from quorepo.rpc.edge.wiring.outbound import (
+    ImportParts,
+    MirrorParts,
+    WebhookParts,
+    wire_importing,
+    wire_mirrors,
+    wire_webhooks,
+)
 from quorepo.rpc.edge.wiring.pages import web_site
+from quorepo.rpc.edge.wiring.pools import PoolParts, wire_pools
+from quorepo.rpc.edge.wiring.read_path import (
+    ContentParts,
+    FetchParts,
+    LfsParts,
+    read_jobs,
+    vital_read_jobs,
+    wire_content,
+    wire_fetch,
+    wire_lfs,
+)
+from quorepo.rpc.edge.wiring.ssh_handlers import new_ssh_server, ssh_handlers
+from quorepo.rpc.edge.wiring.write_path import (
+    CreationParts,
+    WriteParts,
+    lfs_write_parts,
+    wire_creation,
+    wire_writes,
+)
 from quorepo.storage.errors import FatalError
 
 if TYPE_CHECKING:  # `start_ssh` loads it
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
 
 
-class Edge(MaintenanceParts):
-    """Builds and holds all components of an edge, the process that serves clients.
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class Edge:
+    """Holds all components of an edge, the process that serves clients, and creates its servers.
 
-    Only `rpc/node/edge_main.py` and tests may hold this record.
+    Only `rpc/node/` and tests may hold this record.
     """
 
-    def wire(self, front_count: int) -> None:
-        super().wire(front_count)
-        self.wire_api()
-
-    def wire_api(self) -> None:
-        """Makes the servicers of quorepo.v1."""
-        self.transfers = TransferService(
-            self.fetches, self.guard, self.pushes, self.metrics, self.config.limits
-        )
-        self.services = [*read_services(self), *edge_services(self), self.transfers]
-        self.methods = wrapped_methods(self, self.services)
+    config: NodeConfig
+    base: BaseParts
+    replica: ReplicaParts
+    fronts: Fronts
+    pools: PoolParts
+    external: ExternalParts
+    access: AccessParts
+    content: ContentParts
+    fetch: FetchParts
+    policy: PolicyParts
+    checks: CheckParts
+    writes: WriteParts
+    lfs: LfsParts
+    creation: CreationParts
+    importing: ImportParts
+    mirrors: MirrorParts
+    webhooks: WebhookParts
+    maintenance: MaintenanceParts
+    health: HealthParts
+    api: ApiParts
+    ssh_commands: SshCommands
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the background jobs that the caller runs. `open_edge` runs the vital ones."""
         return [
-            *super().jobs(),
+            *read_jobs(self.base, self.replica, self.fetch),
             *self.fronts.jobs(),
-            self.health_watch.job(),
-            self.readiness.job(),
-            self.readiness.slow_reads_job(),
-            self.access_changes.job(),
-            self.issuer_keys.job(),
-            *self.maintenance.jobs(),
-            self.derivation.job(),
-            *self.history_cuts.jobs(),
-            self.dispatch.job(),
-            self.mirror_runner.job(),
-            self.expiry.job(),
-            self.quotas.job(),
-            self.retentions.job(),
-            self.purge_entries.job(),
-            self.node_reports.job(),
-            *self.url_probe.jobs(),
-            self.owners.job(),
-            self.cache_space.job(lambda: self.mirror_runner.troubled_paths),
-            expiring_credentials_job(self.directory, self.metrics),
-            readers_job(self.core, self.states, self.guard.contexts, self.fronts.readers),
+            self.health.health_watch.job(),
+            self.health.readiness.job(),
+            self.health.readiness.slow_reads_job(),
+            self.access.access_changes.job(),
+            self.external.issuer_keys.job(),
+            *self.maintenance.consolidation.jobs(),
+            self.maintenance.derivation.job(),
+            *self.maintenance.history_cuts.jobs(),
+            self.webhooks.dispatch.job(),
+            self.mirrors.runner.job(),
+            self.maintenance.expiry.job(),
+            self.checks.quotas.job(),
+            self.maintenance.retentions.job(),
+            self.maintenance.purge_entries.job(),
+            self.health.node_reports.job(),
+            *self.health.url_probe.jobs(),
+            self.external.owners.job(),
+            self.mirrors.cache_space.job(lambda: self.mirrors.runner.troubled_paths),
+            expiring_credentials_job(self.replica.directory, self.base.metrics),
+            readers_job(
+                self.base.core, self.replica.states, self.access.guard.contexts, self.fronts.readers
+            ),
         ]
 
     def vital_jobs(self) -> list[BackgroundJob]:
         """Returns the jobs without which no request may be served."""
-        return [self.trail.job(), *super().vital_jobs()]
+        return [
+            self.access.trail.job(),
+            *vital_read_jobs(self.replica, self.access, self.replica.states.has_tier),
+        ]
 
     def front_handlers(self, link: Link) -> Handlers:
         """Creates the handlers of one front's calls."""
         return EdgeCalls(
             link=link,
-            builds=self.builds,
-            logins=self.logins,
-            queries=self.queries,
-            read_slots=self.read_slots,
-            reads=self.reads,
-            refused_logins=self.refused_logins,
+            builds=self.pools.builds,
+            logins=self.access.logins,
+            queries=self.pools.queries,
+            read_slots=self.pools.read_slots,
+            reads=self.replica.reads,
+            refused_logins=self.access.refused_logins,
             ssh_commands=self.ssh_commands,
-            trail=self.trail,
-            transfer_slots=self.transfer_slots,
+            trail=self.access.trail,
+            transfer_slots=self.pools.transfer_slots,
         ).handlers
 
     # ---- the servers, which the caller starts and stops
 
     def git_application(self) -> web.Application:
         """Creates the HTTP application that serves git, /healthz and /readyz."""
-        cluster_page = ClusterPage(self.activity, self.cookies, self.guard, self.health_watch)
-        site = web_site(self, cluster_page.routes())
-        calls = connect_routes(self.methods if self.config.api.over_http else None)
-        login = login_route(self.auditor, self.directory, self.config)
-        routes = self._smart_http(site).routes(self.readiness, [*self._lfs_routes(), *calls, login])
-        application = self._application(routes)
+        config, base, replica, access = self.config, self.base, self.replica, self.access
+        cluster_page = ClusterPage(
+            self.health.activity, access.cookies, access.guard, self.health.health_watch
+        )
+        site = web_site(
+            config,
+            base,
+            replica,
+            access,
+            self.content,
+            self.lfs,
+            self.pools.read_slots,
+            cluster_page.routes(),
+        )
+        calls = connect_routes(self.api.methods if config.api.over_http else None)
+        login = login_route(access.auditor, replica.directory, config)
+        git = smart_http_handlers(
+            config, base, replica, access, self.fetch, site, self.writes.pushes
+        )
+
+        routes = git.routes(self.health.readiness, [*self._lfs_routes(), *calls, login])
+        application = http_application(config, base, routes)
         if site is not None:
             application.on_response_prepare.append(site.on_prepare)
         return application
 
     def _lfs_routes(self) -> list[web.RouteDef]:
-        transfers = self._lfs_transfers()
-        return [*transfers.routes(), *LfsLocking(transfers.endpoint, self.lfs_locks).routes()]
+        transfers = lfs_handlers(self.config, self.base, self.replica, self.access, self.lfs)
+        return [*transfers.routes(), *LfsLocking(transfers.endpoint, self.lfs.locks).routes()]
 
     def metrics_application(self) -> web.Application:
         """Creates the HTTP application that serves /metrics."""
         return metrics_application(
-            metrics=self.metrics,
+            metrics=self.base.metrics,
             of_fronts=self.fronts.figures,
-            core=self.core,
-            readiness=self.readiness,
-            logins=self.logins,
-            guard=self.guard,
-            refused_logins=self.refused_logins,
+            core=self.base.core,
+            readiness=self.health.readiness,
+            logins=self.access.logins,
+            guard=self.access.guard,
+            refused_logins=self.access.refused_logins,
             config=self.config.metrics,
             proxies=TrustedProxies(self.config.listen.trusted_proxies),
         )
@@ -145,15 +215,15 @@ class Edge(MaintenanceParts):
         """Creates the gRPC server of the public API."""
         if self.fronts.count:
             spreader = CallSpreader(
-                self.fronts, self.methods, self.stopping, self.metrics, self.config
+                self.fronts, self.api.methods, self.base.stopping, self.base.metrics, self.config
             )
-            self.methods.passed_on = spreader.handlers()
+            self.api.methods.passed_on = spreader.handlers()
         return GrpcServer(
-            methods=self.methods,
-            services=self.services,
-            transfers=self.transfers,
-            readiness=self.readiness,
-            jobs=self.job_runner,
+            methods=self.api.methods,
+            services=self.api.services,
+            transfers=self.api.transfers,
+            readiness=self.health.readiness,
+            jobs=self.base.job_runner,
             api=self.config.api,
             address=address,
             tls=tls,
@@ -167,7 +237,9 @@ class Edge(MaintenanceParts):
             OSError: the address is in use.
         """
         host_keys, user_keys = load_ssh_credentials(self.config)
-        server = self.ssh_server(self.ssh_commands.serve, address, host_keys)
+        server = new_ssh_server(
+            self.config, self.base, self.access, self.ssh_commands.serve, address, host_keys
+        )
         if self.fronts.count:
             server.logins_elsewhere = self.fronts.logins
             await self.fronts.listen(
@@ -176,8 +248,65 @@ class Edge(MaintenanceParts):
         else:
             await server.listen()
         server.log_start(len(user_keys))
-        self.node_reports.add_ssh(*server.offer())
+        self.health.node_reports.add_ssh(*server.offer())
         return server
+
+
+def wire_edge(base: BaseParts, front_count: int) -> Edge:
+    """Builds all components of an edge. No job, worker or server runs yet."""
+    config = base.member_settings.config
+    replica = wire_replica(config, base)
+    fronts = _fronts(config, base, replica, front_count)
+    pools = wire_pools(config, base, replica)
+
+    external = wire_external(config, base, replica)
+    access = wire_access(config, base, replica, edge_logins(base, replica, external))
+    access.trail.collect = fronts.collect_records
+
+    content = wire_content(config, base, replica, access, pools.queries, pools.read_slots)
+    fetch = wire_fetch(config, base, replica, access, content, pools.builds, front_count)
+
+    policy = wire_policy(config, replica, external, access)
+    checks = wire_checks(config, base, replica, pools, external, access, content, policy)
+    writes = wire_writes(config, base, replica, pools, access, policy, checks)
+    lfs_writes = lfs_write_parts(config, base, replica, pools, checks, writes)
+    lfs = wire_lfs(config, base, replica, access, content, pools.transfer_slots, lfs_writes)
+    creation = wire_creation(config, base, replica, pools, access, checks, writes, lfs)
+
+    importing = wire_importing(config, base, replica, pools, access, writes, lfs, creation)
+    mirrors = wire_mirrors(
+        config, base, replica, pools, external, access, checks, writes, lfs, creation, importing
+    )
+    webhooks = wire_webhooks(config, base, replica, external, access, content)
+
+    maintenance = wire_maintenance(config, base, replica, pools, checks, writes)
+    health = wire_health(
+        config, base, replica, fronts, pools, external, access, checks, importing, mirrors,
+        webhooks, maintenance,
+    )  # fmt: skip
+    connect_gauges(base, replica, pools, maintenance)
+
+    api = wire_api(
+        config, base, replica, fronts, pools, external, access, content, fetch, policy, checks,
+        writes, lfs, creation, importing, mirrors, webhooks, maintenance, health,
+    )  # fmt: skip
+    ssh_commands = ssh_handlers(config, base, replica, access, content, fetch, lfs, writes.pushes)
+    return Edge(
+        config, base, replica, fronts, pools, external, access, content, fetch, policy, checks,
+        writes, lfs, creation, importing, mirrors, webhooks, maintenance, health, api, ssh_commands,
+    )  # fmt: skip
+
+
+def _fronts(config: NodeConfig, base: BaseParts, replica: ReplicaParts, front_count: int) -> Fronts:
+    return Fronts(
+        count=front_count,
+        shedding=base.shedding,
+        loads=replica.loads,
+        stale_reads=replica.stale_reads,
+        failures=base.failures,
+        metrics=base.metrics,
+        data_dir=config.node.data_dir,
+    )
 
 
 @contextlib.asynccontextmanager
@@ -190,34 +319,37 @@ async def open_edge(
     changes: Changes | None = None,
     front_count: int = 0,
 ) -> AsyncIterator[Edge]:
-    """Wires an edge, starts its workers, and takes it apart when the block ends.
+    """Builds an edge, starts its workers and vital jobs, and closes it when the block ends.
 
     Args:
-        core: the path of the core's socket, or something that is a core (in tests).
-        on_fatal: told when this process must end.
-        changes: where the core counts the changes of its states, if it does.
+        core: the path of the core's socket, or a core object (in tests).
+        on_fatal: called when this process must exit.
+        changes: the core's shared counters of state changes, if it has them.
     """
     async with contextlib.AsyncExitStack() as stack:
         if isinstance(core, Path):
             core = CoreClient(core, config.proposals, config.node.data_dir)
             stack.push_async_callback(core.close)
-        edge = Edge(config, core, file_users, on_fatal, changes)
-        edge.wire(front_count)
-        await edge.member_settings.refresh()  # after the parts have read this node's own values
-        if edge.traces is not None:
-            stack.push_async_callback(edge.traces.close)
-        edge.fetch_files.clear()
+        edge = wire_edge(wire_base(config, core, file_users, on_fatal, changes), front_count)
+
+        # Only now, because the constructors must read this node's own values.
+        await edge.base.member_settings.refresh()
+        if edge.access.traces is not None:
+            stack.push_async_callback(edge.access.traces.close)
+        edge.replica.fetch_files.clear()
         for group in GROUPS:
-            remove_abandoned_uploads(edge.states.layout(group))
-        stack.callback(edge.states.close)
-        stack.callback(edge.sender.close)
-        stack.callback(edge.webhook_sender.close)
-        stack.push_async_callback(edge.peers.close)
-        stack.push_async_callback(edge.workers.close)
-        stack.push_async_callback(edge.pack_switch.close)
-        stack.callback(edge.directory.close)
-        await edge.workers.start()
-        await stack.enter_async_context(edge.job_runner.running(edge.vital_jobs()))
-        stack.push_async_callback(edge.imports.close)
-        stack.push_async_callback(edge.caches.fills.close)
+            remove_abandoned_uploads(edge.replica.states.layout(group))
+
+        stack.callback(edge.replica.states.close)
+        stack.callback(edge.external.sender.close)
+        stack.callback(edge.webhooks.sender.close)
+        stack.push_async_callback(edge.health.peers.close)
+        stack.push_async_callback(edge.pools.workers.close)
+        stack.push_async_callback(edge.maintenance.pack_switch.close)
+        stack.callback(edge.replica.directory.close)
+
+        await edge.pools.workers.start()
+        await stack.enter_async_context(edge.base.job_runner.running(edge.vital_jobs()))
+        stack.push_async_callback(edge.importing.imports.close)
+        stack.push_async_callback(edge.mirrors.caches.fills.close)
         yield edge

@@ -1,11 +1,15 @@
-"""Builds the API's services that only the edge has."""
+"""Builds the edge's API: the services that fronts have too, and all others."""
 
 from __future__ import annotations
 
+import dataclasses
 import os
 
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.access_list import AccessList
 from quorepo.rpc.edge.events.event_paths import EventPaths
+from quorepo.rpc.edge.fronts.pool import Fronts
+from quorepo.rpc.edge.grpc.calls.interceptor import Methods
 from quorepo.rpc.edge.grpc.services.access.access_service import AccessCalls, AccessService
 from quorepo.rpc.edge.grpc.services.access.path_usage import PathUsage
 from quorepo.rpc.edge.grpc.services.access.removal_warnings import RemovalWarnings
@@ -16,242 +20,320 @@ from quorepo.rpc.edge.grpc.services.cluster.backup_service import BackupService
 from quorepo.rpc.edge.grpc.services.cluster.cluster_service import ClusterService
 from quorepo.rpc.edge.grpc.services.cluster.observation_service import ObservationService
 from quorepo.rpc.edge.grpc.services.cluster.tier_service import TierService
+from quorepo.rpc.edge.grpc.services.content.transfer_service import TransferService
 from quorepo.rpc.edge.grpc.services.integrations.callback_service import CallbackService
 from quorepo.rpc.edge.grpc.services.integrations.event_service import EventService
 from quorepo.rpc.edge.grpc.services.integrations.mirror_service import MirrorService
 from quorepo.rpc.edge.grpc.services.integrations.webhook_service import WebhookService
-from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
-from quorepo.rpc.edge.grpc.services.operations.operation_service import OperationService
-from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationSteps
 from quorepo.rpc.edge.grpc.services.repositories.import_service import ImportService
 from quorepo.rpc.edge.health.profiler import Profiler
-from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
+from quorepo.rpc.edge.wiring.access import AccessParts
+from quorepo.rpc.edge.wiring.api import (
+    content_services,
+    ref_service,
+    repository_service,
+    share_request_limits,
+    wrapped_methods,
+)
+from quorepo.rpc.edge.wiring.api_writes import (
+    operation_service,
+    ref_write_parts,
+    repository_write_calls,
+)
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
+from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts
+from quorepo.rpc.edge.wiring.external import ExternalParts
+from quorepo.rpc.edge.wiring.health import HealthParts
 from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
-from quorepo.rpc.edge.writes.server_commits import Operations
+from quorepo.rpc.edge.wiring.outbound import ImportParts, MirrorParts, WebhookParts
+from quorepo.rpc.edge.wiring.pools import PoolParts
+from quorepo.rpc.edge.wiring.read_path import ContentParts, FetchParts, LfsParts
+from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
+from quorepo.storage.workers.shares import Shares
 
 
-def edge_services(parts: MaintenanceParts) -> list[object]:
-    """Returns the services that only the edge has, except for the transfers."""
-    config = parts.config
-    event_paths = EventPaths(parts.directory, parts.guard, parts.visible_repositories)
-    return [
-        EventService(
-            event_paths=event_paths,
-            guard=parts.guard,
-            reads=parts.reads,
-            visible_refs=parts.visible_refs,
-            visible_repositories=parts.visible_repositories,
-            readiness=parts.readiness,
-            stopping=parts.stopping,
-            metrics=parts.metrics,
-            api=config.api,
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class ApiParts:
+    """The services of quorepo.v1, and their wrapped handlers."""
+
+    calls: Shares
+    transfers: TransferService
+    services: list[object]
+    methods: Methods
+
+
+def wire_api(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    fronts: Fronts,
+    pools: PoolParts,
+    external: ExternalParts,
+    access: AccessParts,
+    content: ContentParts,
+    fetch: FetchParts,
+    policy: PolicyParts,
+    checks: CheckParts,
+    writes: WriteParts,
+    lfs: LfsParts,
+    creation: CreationParts,
+    importing: ImportParts,
+    mirrors: MirrorParts,
+    webhooks: WebhookParts,
+    maintenance: MaintenanceParts,
+    health: HealthParts,
+) -> ApiParts:
+    """Builds all services. It comes after the other steps, because the API uses them all."""
+    ref_writes = ref_write_parts(config, base, replica, access, content, checks, writes)
+    repository_writes = repository_write_calls(
+        config, base, replica, pools, external, access, content, policy, checks, writes, creation,
+        webhooks, maintenance,
+    )  # fmt: skip
+    access_calls = _access_calls(base, replica, external, access, policy)
+    transfers = TransferService(
+        fetch.fetches, access.guard, writes.pushes, base.metrics, config.limits
+    )
+    services = [
+        *content_services(config, base, replica, access, content, lfs),
+        ref_service(config, base, replica, access, content, ref_writes),
+        repository_service(config, replica, access, content, repository_writes),
+        _event_service(config, base, replica, access, health),
+        _import_service(config, base, replica, access, policy, creation, importing, health),
+        operation_service(config, base, replica, pools, access, content, checks, writes, lfs),
+        *_access_services(
+            config, base, replica, external, access, policy, checks, health, access_calls
         ),
-        ImportService(
-            directory=parts.directory,
-            disk=parts.disk,
-            folder_targets=parts.folder_targets,
-            guard=parts.guard,
-            imports=parts.imports,
-            new_repositories=parts.new_repositories,
-            peers=parts.peers,
-            states=parts.states,
-            origins=parts.origins,
-            metrics=parts.metrics,
-            limits=config.limits,
-            node=config.node,
+        *_outbound_services(
+            config, base, replica, external, access, checks, writes, mirrors, webhooks, access_calls
         ),
-        _operation_service(parts),
-        *_access_services(parts),
-        *_cluster_services(parts),
+        *_cluster_services(config, base, replica, fronts, pools, access, maintenance, health),
+        transfers,
     ]
 
+    calls = share_request_limits(config, fronts.counts, fronts.count)
+    methods = wrapped_methods(
+        config,
+        base,
+        replica,
+        access,
+        services,
+        calls,
+        push_slots=pools.push_slots,
+        retries=writes.retries,
+    )
+    return ApiParts(calls, transfers, services, methods)
 
-def _operation_service(parts: MaintenanceParts) -> OperationService:
-    config = parts.config
-    operations = Operations(
-        commit_keys=parts.commit_keys,
-        directory=parts.directory,
-        fork_walks=parts.fork_walks,
-        fsck=parts.fsck,
-        push_slots=parts.push_slots,
-        queries=parts.queries,
-        reads=parts.reads,
-        transactions=parts.transactions,
-        workers=parts.workers,
-        tasks=parts.tasks,
-        metrics=parts.metrics,
+
+def _event_service(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    health: HealthParts,
+) -> EventService:
+    event_paths = EventPaths(replica.directory, access.guard, access.visible_repositories)
+    return EventService(
+        event_paths=event_paths,
+        guard=access.guard,
+        reads=replica.reads,
+        visible_refs=access.visible_refs,
+        visible_repositories=access.visible_repositories,
+        readiness=health.readiness,
+        stopping=base.stopping,
+        metrics=base.metrics,
         api=config.api,
+    )
+
+
+def _import_service(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    policy: PolicyParts,
+    creation: CreationParts,
+    importing: ImportParts,
+    health: HealthParts,
+) -> ImportService:
+    return ImportService(
+        directory=replica.directory,
+        disk=replica.disk,
+        folder_targets=policy.folder_targets,
+        guard=access.guard,
+        imports=importing.imports,
+        new_repositories=creation.new_repositories,
+        peers=health.peers,
+        states=replica.states,
+        origins=base.origins,
+        metrics=base.metrics,
         limits=config.limits,
         node=config.node,
-        workers_config=config.workers,
-    )
-    files = CommittedFiles(
-        directory=parts.directory,
-        lfs_files=parts.lfs_files,
-        states=parts.states,
-        rule_checker=parts.rule_checker,
-        workers=parts.workers,
-        limits=config.limits,
-    )
-    steps = OperationSteps(
-        disk=parts.disk,
-        foreign=parts.foreign,
-        committed_files=files,
-        guard=parts.guard,
-        history=parts.history,
-        lfs_checker=parts.lfs_checker,
-        operations=operations,
-        visible_refs=parts.visible_refs,
-        origins=parts.origins,
-        clock=parts.clock,
-        limits=config.limits,
-    )
-    merges = MergeCalls(
-        parts.directory,
-        parts.foreign,
-        parts.guard,
-        operations,
-        steps,
-        parts.views,
-        parts.visible_refs,
-        config.api,
-    )
-    return OperationService(
-        disk=parts.disk,
-        guard=parts.guard,
-        history=parts.history,
-        merges=merges,
-        operations=operations,
-        reads=parts.reads,
-        steps=steps,
-        views=parts.views,
-        visible_refs=parts.visible_refs,
-        metrics=parts.metrics,
-        api=config.api,
-        limits=config.limits,
     )
 
 
-def _access_services(parts: MaintenanceParts) -> list[object]:
-    config = parts.config
-    integrations = parts.integrations
-    access_list = AccessList(parts.directory, parts.owners, parts.users_file)
-    access_calls = AccessCalls(
-        access_changes=parts.access_changes,
-        directory=parts.directory,
+def _access_calls(
+    base: BaseParts,
+    replica: ReplicaParts,
+    external: ExternalParts,
+    access: AccessParts,
+    policy: PolicyParts,
+) -> AccessCalls:
+    integrations = policy.integrations
+    access_list = AccessList(replica.directory, external.owners, base.users_file)
+    return AccessCalls(
+        access_changes=access.access_changes,
+        directory=replica.directory,
         integrations=integrations,
-        users_file=parts.users_file,
-        origins=parts.origins,
-        removals=RemovalWarnings(access_list, parts.directory, integrations, parts.states),
+        users_file=base.users_file,
+        origins=base.origins,
+        removals=RemovalWarnings(access_list, replica.directory, integrations, replica.states),
     )
+
+
+def _access_services(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    external: ExternalParts,
+    access: AccessParts,
+    policy: PolicyParts,
+    checks: CheckParts,
+    health: HealthParts,
+    access_calls: AccessCalls,
+) -> list[object]:
+    integrations = policy.integrations
     return [
         AccessService(
             access_calls=access_calls,
-            core=parts.core,
-            directory=parts.directory,
-            guard=parts.guard,
-            issuer_keys=parts.issuer_keys,
-            minter=parts.minter,
-            states=parts.states,
-            users_file=parts.users_file,
-            advertise=parts.config.advertise,
+            core=base.core,
+            directory=replica.directory,
+            guard=access.guard,
+            issuer_keys=external.issuer_keys,
+            minter=policy.minter,
+            states=replica.states,
+            users_file=base.users_file,
+            advertise=config.advertise,
         ),
         UserService(
             access_calls=access_calls,
-            access_changes=parts.access_changes,
-            directory=parts.directory,
-            guard=parts.guard,
+            access_changes=access.access_changes,
+            directory=replica.directory,
+            guard=access.guard,
             integrations=integrations,
-            node_reports=parts.node_reports,
-            states=parts.states,
-            users_file=parts.users_file,
+            node_reports=health.node_reports,
+            states=replica.states,
+            users_file=base.users_file,
             auth=config.auth,
         ),
         RuleService(
             access_calls=access_calls,
-            directory=parts.directory,
-            guard=parts.guard,
+            directory=replica.directory,
+            guard=access.guard,
             integrations=integrations,
             path_usage=PathUsage(
-                parts.guard, parts.quotas, parts.states, parts.visible_repositories
+                access.guard, checks.quotas, replica.states, access.visible_repositories
             ),
-            reads=parts.reads,
-            server_keys=parts.commit_keys.server,
-            visible_refs=parts.visible_refs,
+            reads=replica.reads,
+            server_keys=checks.commit_keys.server,
+            visible_refs=access.visible_refs,
         ),
-        *_outbound_services(parts, access_calls),
     ]
 
 
-def _outbound_services(parts: MaintenanceParts, access_calls: AccessCalls) -> list[object]:
-    config = parts.config
+def _outbound_services(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    external: ExternalParts,
+    access: AccessParts,
+    checks: CheckParts,
+    writes: WriteParts,
+    mirrors: MirrorParts,
+    webhooks: WebhookParts,
+    access_calls: AccessCalls,
+) -> list[object]:
     return [
-        CallbackService(access_calls, parts.directory, parts.guard, parts.owners, config.callbacks),
+        CallbackService(
+            access_calls, replica.directory, access.guard, external.owners, config.callbacks
+        ),
         WebhookService(
             access_calls=access_calls,
-            deliverer=parts.deliverer,
-            directory=parts.directory,
-            guard=parts.guard,
-            mistakes=WebhookWarnings(parts.states, config.advertise, config.git),
-            owners=parts.owners,
-            pages=parts.webhook_pages,
+            deliverer=webhooks.deliverer,
+            directory=replica.directory,
+            guard=access.guard,
+            mistakes=WebhookWarnings(replica.states, config.advertise, config.git),
+            owners=external.owners,
+            pages=webhooks.pages,
             callbacks_config=config.callbacks,
         ),
         MirrorService(
             access_calls=access_calls,
-            access_changes=parts.access_changes,
-            commit_names=parts.commit_names,
-            directory=parts.directory,
-            guard=parts.guard,
-            owners=parts.owners,
-            permits=parts.permits,
-            pulls=parts.pulls,
-            retries=parts.retries,
-            states=parts.states,
-            origins=parts.origins,
-            stopping=parts.stopping,
+            access_changes=access.access_changes,
+            commit_names=checks.commit_names,
+            directory=replica.directory,
+            guard=access.guard,
+            owners=external.owners,
+            permits=mirrors.permits,
+            pulls=mirrors.pulls,
+            retries=writes.retries,
+            states=replica.states,
+            origins=base.origins,
+            stopping=base.stopping,
             config=config.imports,
         ),
     ]
 
 
-def _cluster_services(parts: MaintenanceParts) -> list[object]:
-    config = parts.config
+def _cluster_services(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    fronts: Fronts,
+    pools: PoolParts,
+    access: AccessParts,
+    maintenance: MaintenanceParts,
+    health: HealthParts,
+) -> list[object]:
     return [
         AuditService(
-            parts.guard, parts.peers, parts.states, parts.trail, parts.visible_refs, config.node
+            access.guard,
+            health.peers,
+            replica.states,
+            access.trail,
+            access.visible_refs,
+            config.node,
         ),
         ObservationService(
-            activity=parts.activity,
-            guard=parts.guard,
-            peers=parts.peers,
+            activity=health.activity,
+            guard=access.guard,
+            peers=health.peers,
             profiler=Profiler(config.node.name, os.environ.get(FOLDER_VARIABLE)),
             node=config.node,
         ),
         TierService(
-            activity=parts.activity,
-            core=parts.core,
-            guard=parts.guard,
-            origins=parts.origins,
-            peers=parts.peers,
-            reads=parts.reads,
-            release_at_fronts=parts.fronts.release_packs,
-            workers=parts.workers,
+            activity=health.activity,
+            core=base.core,
+            guard=access.guard,
+            origins=base.origins,
+            peers=health.peers,
+            reads=replica.reads,
+            release_at_fronts=fronts.release_packs,
+            workers=pools.workers,
             config=config,
         ),
-        BackupService(parts.core, parts.guard, config.backup, config),
+        BackupService(base.core, access.guard, config.backup, config),
         ClusterService(
-            cluster_status=parts.cluster_status,
-            core=parts.core,
-            directory=parts.directory,
-            guard=parts.guard,
-            history_cuts=parts.history_cuts,
-            members=parts.members,
-            own_status=parts.own_status,
-            tasks=parts.tasks,
-            time_rewind=parts.time_rewind,
-            origins=parts.origins,
+            cluster_status=health.cluster_status,
+            core=base.core,
+            directory=replica.directory,
+            guard=access.guard,
+            history_cuts=maintenance.history_cuts,
+            members=health.members,
+            own_status=health.own_status,
+            tasks=base.tasks,
+            time_rewind=maintenance.time_rewind,
+            origins=base.origins,
         ),
     ]

@@ -1,18 +1,21 @@
-"""Builds the components of a front: the edge's read path, with links to what only the edge has."""
+"""Assembles a front from the edge's read steps, with proxies that call the edge for the rest."""
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.api_calls import PassedCalls
 from quorepo.rpc.edge.fronts.front_calls import ForwardedRefusals, FrontCalls
-from quorepo.rpc.edge.fronts.handover import Joined
-from quorepo.rpc.edge.fronts.link import Handlers
+from quorepo.rpc.edge.fronts.handover import Handover, Joined
+from quorepo.rpc.edge.fronts.link import Handlers, Link
 from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import (
     NoSources,
@@ -22,94 +25,201 @@ from quorepo.rpc.edge.fronts.remote_parts import (
     RemoteTransferSlots,
 )
 from quorepo.rpc.edge.fronts.routing import HttpRouting, SshRouting
+from quorepo.rpc.edge.grpc.calls.interceptor import Methods
 from quorepo.rpc.edge.grpc.transport.connect import connect_routes
 from quorepo.rpc.edge.health.activity import ProcessActivity
 from quorepo.rpc.edge.reads.pack_readers import Readers
-from quorepo.rpc.edge.wiring.api import read_services, wrapped_methods
+from quorepo.rpc.edge.request.read_slots import ReadSlots
+from quorepo.rpc.edge.wiring.access import AccessParts, wire_access
+from quorepo.rpc.edge.wiring.api import (
+    content_services,
+    ref_service,
+    repository_service,
+    share_request_limits,
+    wrapped_methods,
+)
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts, wire_replica
+from quorepo.rpc.edge.wiring.http_handlers import (
+    http_application,
+    lfs_handlers,
+    smart_http_handlers,
+)
 from quorepo.rpc.edge.wiring.pages import web_site
-from quorepo.rpc.edge.wiring.read_path import ReadPath
+from quorepo.rpc.edge.wiring.read_path import (
+    ContentParts,
+    FetchParts,
+    LfsParts,
+    read_jobs,
+    vital_read_jobs,
+    wire_content,
+    wire_fetch,
+    wire_lfs,
+)
+from quorepo.rpc.edge.wiring.ssh_handlers import new_ssh_server, ssh_handlers
+from quorepo.storage.workers.shares import Shares
+
+if TYPE_CHECKING:  # `new_ssh_server` loads it
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
+
+CACHE_FRACTION = 0.25  # of the edge's sizes of memory caches
 
 
-class _OnlyInEdge:
-    """Stands for a part that the shared handlers use only for requests that a front relays."""
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class Front:
+    """Holds all components of a front, and creates its servers."""
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AssertionError(f"a front must relay the request that needs {name!r}")
+    config: NodeConfig
+    base: BaseParts
+    replica: ReplicaParts
+    access: AccessParts
+    content: ContentParts
+    fetch: FetchParts
+    lfs: LfsParts
+    handover: Handover
+    sources: NoSources
+    read_slots: ReadSlots
+    methods: Methods
+    ssh_routing: SshRouting
+    handlers: Handlers  # of the edge's calls
 
+    def jobs(self) -> list[BackgroundJob]:
+        """Returns the background jobs that are not vital."""
+        return read_jobs(self.base, self.replica, self.fetch)
 
-_ABSENT: Any = _OnlyInEdge()
-
-
-class Front(ReadPath):
-    """Builds and holds all components of a front."""
-
-    cache_fraction = 0.25
-    entry_limit = erasures = fork_space = lfs_uploads = maintenance = minter = purges = _ABSENT
-    push_slots = pushes = quotas = readiness = ref_restores = ref_updates = repositories = _ABSENT
-    repository_rules = retries = rule_checker = separate_forks = transactions = _ABSENT
-    commit_names = folder_targets = large_entries = path_warnings = restrictions = _ABSENT
-    folder_moves = lfs_checker = _ABSENT
-
-    def wire(self, joined: Joined, front_count: int) -> None:
-        """Adds the parts that need the edge."""
-        config = self.config
-        link = joined.link
-        self._handover = joined.handover
-        self.directory.polls_for_use = False
-        self.reads.sources = self._sources = NoSources(self.directory)
-        self.refused_logins = refusals = ForwardedRefusals()
-        self.read_slots = RemoteReadSlots(link)
-        self.transfer_slots = RemoteTransferSlots(link, self.metrics)
-        self.loads.cold_slot = lambda: link.holding(messages.TakeSlot("load"))
-        builds = RemoteBuilds(link)
-        remote = RemoteLogins(link)
-        logins = Logins(
-            self.directory, remote.identify, remote.refuse, self.previews, self.users_file
-        )
-        logins.ask_forge = remote.refuse
-        self._wire_guard(config, logins)
-        self._wire_limits(config, joined.counts, front_count)
-        self._wire_reads(config, builds)
-        self._wire_fetches(config, builds, front_count)
-        self._wire_reads_and_writes(config)
-        self.methods = wrapped_methods(self, read_services(self))
-        self.ssh_routing = SshRouting(self.ssh_commands, joined.handover, link, self._sources)
-        calls = FrontCalls(
-            link=link,
-            activity=ProcessActivity(self.guard, config.node),
-            logins=logins,
-            readers=Readers(self.states, self.guard.contexts),
-            reads=self.reads,
-            refusals=refusals,
-            shedding=self.shedding,
-            stale_reads=self.stale_reads,
-            trail=self.trail,
-            metrics=self.metrics,
-        )
-        self.handlers: Handlers = {
-            **calls.handlers,
-            **PassedCalls(logins, self.methods).handlers,
-            messages.ChannelData: self.ssh_routing.write,
-        }
+    def vital_jobs(self) -> list[BackgroundJob]:
+        """Returns the jobs without which no request may be served."""
+        return vital_read_jobs(self.replica, self.access, self._has_tier)
 
     async def _has_tier(self) -> bool:
-        return self.loads.is_on  # the edge's report sets it
+        return self.replica.loads.is_on  # the edge's report sets it
 
     def git_application(self, runtime_dir: Path) -> web.Application:
         """Creates the HTTP application that serves reads and relays the rest."""
-        site = web_site(self, [])
-        smart_http = self._smart_http(site)
-        application = self._application([])
+        config, base, replica, access = self.config, self.base, self.replica, self.access
+        site = web_site(config, base, replica, access, self.content, self.lfs, self.read_slots, [])
+        git = smart_http_handlers(config, base, replica, access, self.fetch, site, pushes=None)
+        lfs = lfs_handlers(config, base, replica, access, self.lfs)
+        application = http_application(config, base, [])
+
         routes = []
         if site is not None:
-            routes.append(web.get(site.pattern, smart_http.other))
+            routes.append(web.get(site.pattern, git.other))
             application.on_response_prepare.append(site.on_prepare)
-        routes += smart_http.read_routes()
-        routes += [route for route in self._lfs_transfers().routes() if route.method == "GET"]
-        routes += connect_routes(self.methods if self.config.api.over_http else None)
-        relay = Relay(runtime_dir, self.metrics)
+        routes += git.read_routes()
+        routes += [route for route in lfs.routes() if route.method == "GET"]
+        routes += connect_routes(self.methods if config.api.over_http else None)
+
+        relay = Relay(runtime_dir, base.metrics)
         routing = HttpRouting(
-            self.cookies, self._handover, self.logins, relay, site, self._sources, self.lfs_tokens
+            access.cookies,
+            self.handover,
+            access.logins,
+            relay,
+            site,
+            self.sources,
+            access.lfs_tokens,
         )
         routing.install(application, routes)
         return application
+
+    def ssh_server(self, address: str, host_keys: list[bytes]) -> SshServer:
+        """Creates the SSH server for connections that the edge hands over. Raises ConfigError."""
+        return new_ssh_server(
+            self.config, self.base, self.access, self.ssh_routing.serve, address, host_keys
+        )
+
+
+def wire_front(base: BaseParts, joined: Joined, front_count: int) -> Front:
+    """Builds all components of a front that has joined its edge. No job or server runs yet."""
+    config = base.member_settings.config
+    link = joined.link
+    replica = wire_replica(config, base)
+    sources = NoSources(replica.directory)
+    replica.reads.sources = sources
+    replica.directory.polls_for_use = False
+    replica.loads.cold_slot = lambda: link.holding(messages.TakeSlot("load"))
+
+    refusals = ForwardedRefusals()
+    access = wire_access(config, base, replica, _front_logins(base, replica, link), refusals)
+
+    builds = RemoteBuilds(link)
+    read_slots = RemoteReadSlots(link)
+    content = wire_content(config, base, replica, access, builds, read_slots)
+    fetch = wire_fetch(config, base, replica, access, content, builds, front_count)
+    transfer_slots = RemoteTransferSlots(link, base.metrics)
+    lfs = wire_lfs(config, base, replica, access, content, transfer_slots, write_parts=None)
+
+    calls = share_request_limits(config, joined.counts, front_count)
+    methods = _read_methods(config, base, replica, access, content, lfs, calls)
+    ssh_commands = ssh_handlers(config, base, replica, access, content, fetch, lfs, pushes=None)
+    ssh_routing = SshRouting(ssh_commands, joined.handover, link, sources)
+    handlers: Handlers = {
+        **_front_calls(config, base, replica, access, link, refusals).handlers,
+        **PassedCalls(access.logins, methods).handlers,
+        messages.ChannelData: ssh_routing.write,
+    }
+    return Front(
+        config=config,
+        base=base,
+        replica=replica,
+        access=access,
+        content=content,
+        fetch=fetch,
+        lfs=lfs,
+        handover=joined.handover,
+        sources=sources,
+        read_slots=read_slots,
+        methods=methods,
+        ssh_routing=ssh_routing,
+        handlers=handlers,
+    )
+
+
+def _front_logins(base: BaseParts, replica: ReplicaParts, link: Link) -> Logins:
+    remote = RemoteLogins(link)
+    logins = Logins(
+        replica.directory, remote.identify, remote.refuse, replica.previews, base.users_file
+    )
+    logins.ask_forge = remote.refuse
+    return logins
+
+
+def _read_methods(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    content: ContentParts,
+    lfs: LfsParts,
+    calls: Shares,
+) -> Methods:
+    services = [
+        *content_services(config, base, replica, access, content, lfs),
+        ref_service(config, base, replica, access, content, write_parts=None),
+        repository_service(config, replica, access, content, write_calls=[]),
+    ]
+    return wrapped_methods(
+        config, base, replica, access, services, calls, push_slots=None, retries=None
+    )
+
+
+def _front_calls(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    link: Link,
+    refusals: ForwardedRefusals,
+) -> FrontCalls:
+    return FrontCalls(
+        link=link,
+        activity=ProcessActivity(access.guard, config.node),
+        logins=access.logins,
+        readers=Readers(replica.states, access.guard.contexts),
+        reads=replica.reads,
+        refusals=refusals,
+        shedding=base.shedding,
+        stale_reads=replica.stale_reads,
+        trail=access.trail,
+        metrics=base.metrics,
+    )

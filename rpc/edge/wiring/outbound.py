@@ -1,11 +1,11 @@
-"""Builds the components that contact other servers: imports, mirrors, caches and webhooks."""
+"""Builds the components for imports, mirrors, forge caches and webhooks. Only the edge has them."""
 
 from __future__ import annotations
 
+import dataclasses
+
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
-from quorepo.rpc.edge.grpc.services.repositories.folder_moves import FolderMoves
-from quorepo.rpc.edge.grpc.services.repositories.folder_review import FolderReviews
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
@@ -24,180 +24,255 @@ from quorepo.rpc.edge.webhooks.deliverer import Deliverer
 from quorepo.rpc.edge.webhooks.dispatch import Dispatch
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents
 from quorepo.rpc.edge.webhooks.pages import AllPaths, Pages
-from quorepo.rpc.edge.wiring.write_path import WritePath
+from quorepo.rpc.edge.wiring.access import AccessParts
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
+from quorepo.rpc.edge.wiring.checks import CheckParts
+from quorepo.rpc.edge.wiring.external import ExternalParts
+from quorepo.rpc.edge.wiring.pools import PoolParts
+from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
+from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
 
 
-class Outbound(WritePath):
-    """Adds the parts that contact other servers."""
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class ImportParts:
+    """The components that import repositories and their LFS files from other servers."""
 
-    def wire(self, front_count: int) -> None:
-        super().wire(front_count)
-        self._wire_imports(self.config)
-        self._wire_mirrors(self.config)
-        self._wire_caches(self.config)
-        self._wire_mirror_runner(self.config)
-        self._wire_webhooks(self.config)
+    lfs_imports: LfsImports
+    imports: Imports
 
-    def _wire_imports(self, config: NodeConfig) -> None:
-        self.lfs_imports = LfsImports(
-            disk=self.disk,
-            files=self.lfs_files,
-            states=self.states,
-            workers=self.workers,
-            config=config.imports,
-            limits=config.limits,
-            node=config.node,
-        )
-        self.imports = Imports(
-            disk=self.disk,
-            guard=self.guard,
-            lfs_imports=self.lfs_imports,
-            new_repositories=self.new_repositories,
-            states=self.states,
-            retries=self.retries,
-            visible_repositories=self.visible_repositories,
-            origins=self.origins,
-            clock=self.clock,
-            failures=self.failures,
-            metrics=self.metrics,
-            imports_config=config.imports,
-            limits=config.limits,
-            node=config.node,
-        )
 
-    def _wire_mirrors(self, config: NodeConfig) -> None:
-        self.mirror_sender = MirrorSender(
-            disk=self.disk,
-            files=self.lfs_files,
-            reads=self.reads,
-            workers=self.workers,
-            config=config.imports,
-            node=config.node,
-            git=config.git,
-        )
-        self.permits = Permits(
-            self.auditor, self.directory, self.owners, self.states, self.outbound_policy
-        )
-        self.pulls = PullRuns(
-            core=self.core,
-            disk=self.disk,
-            lfs_imports=self.lfs_imports,
-            new_repositories=self.new_repositories,
-            permits=self.permits,
-            push_slots=self.push_slots,
-            reads=self.reads,
-            repository_rules=self.repository_rules,
-            entry_limit=self.entry_limit,
-            rule_checker=self.rule_checker,
-            transactions=self.transactions,
-            verifier=self.verifier,
-            origins=self.origins,
-            config=config.imports,
-            limits=config.limits,
-            node=config.node,
-        )
-        self.folders = FolderRepositories(
-            access_changes=self.access_changes,
-            directory=self.directory,
-            permits=self.permits,
-            pulls=self.pulls,
-            reads=self.reads,
-            repositories=self.repositories,
-            repository_rules=self.repository_rules,
-            clock=self.clock,
-        )
+def wire_importing(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    pools: PoolParts,
+    access: AccessParts,
+    writes: WriteParts,
+    lfs: LfsParts,
+    creation: CreationParts,
+) -> ImportParts:
+    """Builds the importers."""
+    lfs_imports = LfsImports(
+        disk=replica.disk,
+        files=lfs.files,
+        states=replica.states,
+        workers=pools.workers,
+        config=config.imports,
+        limits=config.limits,
+        node=config.node,
+    )
+    imports = Imports(
+        disk=replica.disk,
+        guard=access.guard,
+        lfs_imports=lfs_imports,
+        new_repositories=creation.new_repositories,
+        states=replica.states,
+        retries=writes.retries,
+        visible_repositories=access.visible_repositories,
+        origins=base.origins,
+        clock=base.clock,
+        failures=base.failures,
+        metrics=base.metrics,
+        imports_config=config.imports,
+        limits=config.limits,
+        node=config.node,
+    )
+    return ImportParts(lfs_imports, imports)
 
-    def _wire_caches(self, config: NodeConfig) -> None:
-        sessions = ForgeSessions(
-            permits=self.permits,
-            is_visible=self.new_repositories.is_visible,
-            metrics=self.metrics,
-            config=config.imports,
-            node=config.node,
-        )
-        eviction = Eviction(self.folders, sessions, self.clock, self.metrics)
-        self.cache_space = CacheSpace(
-            eviction, self.quotas, self.guard.contexts, self.clock, config.git
-        )
-        self.logins.ask_forge = ForgeLogins(self.folders, sessions, self.cache_space).identify
-        fills = CacheFills(self.folders, self.pulls, self.cache_space, self.clock, self.failures)
-        self.caches = Caches(fills, self.folders, self.reads, sessions, self.clock, self.metrics)
-        self.reads.sources = Freshness(
-            access_changes=self.access_changes,
-            caches=self.caches,
-            directory=self.directory,
-            folders=self.folders,
-            permits=self.permits,
-            reads=self.reads,
-            clock=self.clock,
-            stopping=self.stopping,
-            metrics=self.metrics,
-            config=config.imports,
-            node=config.node,
-        )
 
-    def _wire_mirror_runner(self, config: NodeConfig) -> None:
-        self.mirror_runner = MirrorRunner(
-            access_changes=self.access_changes,
-            caches=self.caches,
-            core=self.core,
-            folders=self.folders,
-            permits=self.permits,
-            pulls=self.pulls,
-            reads=self.reads,
-            sender=self.mirror_sender,
-            clock=self.clock,
-            failures=self.failures,
-            metrics=self.metrics,
-            node=config.node,
-        )
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class MirrorParts:
+    """The components that run pull mirrors, push mirrors and forge caches."""
 
-    def _wire_webhooks(self, config: NodeConfig) -> None:
-        # A sender of their own, so that a receiver's slow name server delays no push's callback.
-        self.webhook_sender = Sender(
-            self.owners.why_stopped, self.clock, self.metrics, config.callbacks, config.node
-        )
-        self.webhook_pages = Pages(
-            paths=AllPaths(self.directory, self.guard, self.visible_repositories),
-            reads=self.reads,
-            visible_refs=self.visible_refs,
-            visible_repositories=self.visible_repositories,
-            git=config.git,
-        )
-        self.folder_moves = FolderMoves(
-            access_changes=self.access_changes,
-            core=self.core,
-            directory=self.directory,
-            guard=self.guard,
-            pages=self.webhook_pages,
-            quotas=self.quotas,
-            reads=self.reads,
-            repositories=self.repositories,
-            repository_rules=self.repository_rules,
-            reviews=FolderReviews(self.directory, self.guard, self.owners),
-        )
-        self.deliverer = Deliverer(
-            bodies=GithubEvents(self.history, config.advertise, config.api, config.git),
-            directory=self.directory,
-            guard=self.guard,
-            owners=self.owners,
-            pages=self.webhook_pages,
-            reads=self.reads,
-            sender=self.webhook_sender,
-            outbound_policy=self.outbound_policy,
-            clock=self.clock,
-            metrics=self.metrics,
-        )
-        self.dispatch = Dispatch(
-            access_changes=self.access_changes,
-            core=self.core,
-            deliverer=self.deliverer,
-            directory=self.directory,
-            pages=self.webhook_pages,
-            states=self.states,
-            outbound_policy=self.outbound_policy,
-            origins=self.origins,
-            users_file=self.users_file,
-            metrics=self.metrics,
-            node=config.node,
-        )
+    sender: MirrorSender
+    permits: Permits
+    pulls: PullRuns
+    folders: FolderRepositories
+    cache_space: CacheSpace
+    caches: Caches
+    runner: MirrorRunner
+
+
+def wire_mirrors(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    pools: PoolParts,
+    external: ExternalParts,
+    access: AccessParts,
+    checks: CheckParts,
+    writes: WriteParts,
+    lfs: LfsParts,
+    creation: CreationParts,
+    importing: ImportParts,
+) -> MirrorParts:
+    """Builds the mirrors, and makes logins and reads consult their sources."""
+    sender = MirrorSender(
+        disk=replica.disk,
+        files=lfs.files,
+        reads=replica.reads,
+        workers=pools.workers,
+        config=config.imports,
+        node=config.node,
+        git=config.git,
+    )
+    permits = Permits(
+        access.auditor, replica.directory, external.owners, replica.states, external.outbound_policy
+    )
+    pulls = _pulls(config, base, replica, pools, checks, writes, creation, importing, permits)
+    folders = FolderRepositories(
+        access_changes=access.access_changes,
+        directory=replica.directory,
+        permits=permits,
+        pulls=pulls,
+        reads=replica.reads,
+        repositories=writes.repositories,
+        repository_rules=checks.repository_rules,
+        clock=base.clock,
+    )
+    cache_space, caches = _wire_caches(
+        config, base, replica, access, checks, creation, permits, pulls, folders
+    )
+    runner = MirrorRunner(
+        access_changes=access.access_changes,
+        caches=caches,
+        core=base.core,
+        folders=folders,
+        permits=permits,
+        pulls=pulls,
+        reads=replica.reads,
+        sender=sender,
+        clock=base.clock,
+        failures=base.failures,
+        metrics=base.metrics,
+        node=config.node,
+    )
+    return MirrorParts(sender, permits, pulls, folders, cache_space, caches, runner)
+
+
+def _pulls(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    pools: PoolParts,
+    checks: CheckParts,
+    writes: WriteParts,
+    creation: CreationParts,
+    importing: ImportParts,
+    permits: Permits,
+) -> PullRuns:
+    return PullRuns(
+        core=base.core,
+        disk=replica.disk,
+        lfs_imports=importing.lfs_imports,
+        new_repositories=creation.new_repositories,
+        permits=permits,
+        push_slots=pools.push_slots,
+        reads=replica.reads,
+        repository_rules=checks.repository_rules,
+        entry_limit=writes.entry_limit,
+        rule_checker=checks.rule_checker,
+        transactions=writes.transactions,
+        verifier=checks.verifier,
+        origins=base.origins,
+        config=config.imports,
+        limits=config.limits,
+        node=config.node,
+    )
+
+
+def _wire_caches(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    checks: CheckParts,
+    creation: CreationParts,
+    permits: Permits,
+    pulls: PullRuns,
+    folders: FolderRepositories,
+) -> tuple[CacheSpace, Caches]:
+    sessions = ForgeSessions(
+        permits=permits,
+        is_visible=creation.new_repositories.is_visible,
+        metrics=base.metrics,
+        config=config.imports,
+        node=config.node,
+    )
+    eviction = Eviction(folders, sessions, base.clock, base.metrics)
+    cache_space = CacheSpace(eviction, checks.quotas, access.guard.contexts, base.clock, config.git)
+    access.logins.ask_forge = ForgeLogins(folders, sessions, cache_space).identify
+    fills = CacheFills(folders, pulls, cache_space, base.clock, base.failures)
+    caches = Caches(fills, folders, replica.reads, sessions, base.clock, base.metrics)
+    replica.reads.sources = Freshness(
+        access_changes=access.access_changes,
+        caches=caches,
+        directory=replica.directory,
+        folders=folders,
+        permits=permits,
+        reads=replica.reads,
+        clock=base.clock,
+        stopping=base.stopping,
+        metrics=base.metrics,
+        config=config.imports,
+        node=config.node,
+    )
+    return cache_space, caches
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class WebhookParts:
+    """The components that deliver events to webhooks."""
+
+    sender: Sender
+    pages: Pages
+    deliverer: Deliverer
+    dispatch: Dispatch
+
+
+def wire_webhooks(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    external: ExternalParts,
+    access: AccessParts,
+    content: ContentParts,
+) -> WebhookParts:
+    """Builds the delivery of webhooks."""
+    # A sender of their own, so that a receiver's slow name server delays no push's callback.
+    sender = Sender(
+        external.owners.why_stopped, base.clock, base.metrics, config.callbacks, config.node
+    )
+    pages = Pages(
+        paths=AllPaths(replica.directory, access.guard, access.visible_repositories),
+        reads=replica.reads,
+        visible_refs=access.visible_refs,
+        visible_repositories=access.visible_repositories,
+        git=config.git,
+    )
+    deliverer = Deliverer(
+        bodies=GithubEvents(content.history, config.advertise, config.api, config.git),
+        directory=replica.directory,
+        guard=access.guard,
+        owners=external.owners,
+        pages=pages,
+        reads=replica.reads,
+        sender=sender,
+        outbound_policy=external.outbound_policy,
+        clock=base.clock,
+        metrics=base.metrics,
+    )
+    dispatch = Dispatch(
+        access_changes=access.access_changes,
+        core=base.core,
+        deliverer=deliverer,
+        directory=replica.directory,
+        pages=pages,
+        states=replica.states,
+        outbound_policy=external.outbound_policy,
+        origins=base.origins,
+        users_file=base.users_file,
+        metrics=base.metrics,
+        node=config.node,
+    )
+    return WebhookParts(sender, pages, deliverer, dispatch)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.demo_link import DemoLink
+from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads
 from quorepo.rpc.edge.web.downloads import Downloads
 from quorepo.rpc.edge.web.file_pages import FilePages
@@ -19,68 +21,91 @@ from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
 from quorepo.rpc.edge.web.spots import Spots
-from quorepo.rpc.edge.wiring.read_path import ReadPath
+from quorepo.rpc.edge.wiring.access import AccessParts
+from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
+from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
 
 
-def web_site(parts: ReadPath, site_routes: list[SiteRoute]) -> Site | None:
+def web_site(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    content: ContentParts,
+    lfs: LfsParts,
+    read_slots: ReadSlots,
+    site_routes: list[SiteRoute],
+) -> Site | None:
     """Returns the repositories' pages together with `site_routes`; None if pages are off."""
-    config = parts.config
     if not config.web.enabled:
         return None
-    listing = RepositoryList(parts.directory, parts.guard, parts.visible_repositories)
-    demo_link = DemoLink(parts.users_file, config)
-    sign_in = SignIn(parts.cookies, demo_link, parts.logins, parts.refused_logins)
+    listing = RepositoryList(replica.directory, access.guard, access.visible_repositories)
+    demo_link = DemoLink(base.users_file, config)
+    sign_in = SignIn(access.cookies, demo_link, access.logins, access.refused_logins)
     return Site(
-        auditor=parts.auditor,
-        cookies=parts.cookies,
-        directory=parts.directory,
-        guard=parts.guard,
-        logins=parts.logins,
-        refused_logins=parts.refused_logins,
+        auditor=access.auditor,
+        cookies=access.cookies,
+        directory=replica.directory,
+        guard=access.guard,
+        logins=access.logins,
+        refused_logins=access.refused_logins,
         repository_list=listing,
-        routes=[*_repository_routes(parts), *site_routes],
+        routes=[
+            *_repository_routes(config, base, replica, access, content, lfs, read_slots),
+            *site_routes,
+        ],
         sign_in=sign_in,
-        slots=parts.read_slots,
-        sources=parts.reads.sources,
-        stale_reads=parts.stale_reads,
-        states=parts.states,
-        visible_refs=parts.visible_refs,
-        failures=parts.failures,
-        metrics=parts.metrics,
+        slots=read_slots,
+        sources=replica.reads.sources,
+        stale_reads=replica.stale_reads,
+        states=replica.states,
+        visible_refs=access.visible_refs,
+        failures=base.failures,
+        metrics=base.metrics,
         advertise=config.advertise,
     )
 
 
-def _repository_routes(parts: ReadPath) -> list[Route]:
-    api = parts.config.api
-    history = parts.history
-    last_commits = LastCommits(history, parts.memory)
-    spots = Spots(parts.visible_commits, history)
-    texts = FileTexts(history, parts.lfs_files, parts.memory, parts.states, api)
-    heads = ComparedHeads(parts.visible_commits, parts.guard, parts.stale_reads, parts.visible_refs)
-    previews = MergePreviews(history, api, parts.config.node)
+def _repository_routes(
+    config: NodeConfig,
+    base: BaseParts,
+    replica: ReplicaParts,
+    access: AccessParts,
+    content: ContentParts,
+    lfs: LfsParts,
+    read_slots: ReadSlots,
+) -> list[Route]:
+    api = config.api
+    history = content.history
+    last_commits = LastCommits(history, base.memory)
+    spots = Spots(content.visible_commits, history)
+    texts = FileTexts(history, lfs.files, base.memory, replica.states, api)
+    heads = ComparedHeads(
+        content.visible_commits, access.guard, replica.stale_reads, access.visible_refs
+    )
+    previews = MergePreviews(history, api, config.node)
     downloads = Downloads(
-        blob_chunks=parts.blob_chunks,
-        checked_files=parts.checked_files,
-        commits=parts.visible_commits,
+        blob_chunks=content.blob_chunks,
+        checked_files=replica.checked_files,
+        commits=content.visible_commits,
         heads=heads,
         history=history,
-        lfs_files=parts.lfs_files,
-        memory=parts.memory,
+        lfs_files=lfs.files,
+        memory=base.memory,
         previews=previews,
-        reads=parts.reads,
-        slots=parts.read_slots,
+        reads=replica.reads,
+        slots=read_slots,
         spots=spots,
         api=api,
     )
     return [
-        *FolderPages(history, last_commits, parts.reads, spots, texts, api).routes(),
-        *FilePages(history, last_commits, parts.memory, parts.reads, spots, texts, api).routes(),
+        *FolderPages(history, last_commits, replica.reads, spots, texts, api).routes(),
+        *FilePages(history, last_commits, base.memory, replica.reads, spots, texts, api).routes(),
         *downloads.routes(),
-        *LfsPage(history, parts.lfs_files, parts.states, spots, api).routes(),
+        *LfsPage(history, lfs.files, replica.states, spots, api).routes(),
         *HistoryPages(
-            downloads, heads, history, parts.lfs_files, previews, parts.reads, texts, api
+            downloads, heads, history, lfs.files, previews, replica.reads, texts, api
         ).routes(),
-        *RefLists(history, parts.states, parts.visible_refs, api).routes(),
-        *SearchPage(history, parts.reads, api).routes(),
+        *RefLists(history, replica.states, access.visible_refs, api).routes(),
+        *SearchPage(history, replica.reads, api).routes(),
     ]

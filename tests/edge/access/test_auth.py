@@ -14,7 +14,7 @@ from quorepo.storage.errors import Unauthenticated
 @pytest.fixture(scope="module")
 def log_in(tmp_path_factory):
     with running_edge(edge_config(tmp_path_factory.mktemp("logins") / "data")) as server:
-        server.edge.users_file.users = FileUsers(
+        server.edge.base.users_file.users = FileUsers(
             {
                 "alice": "token-of-alice",
                 "bob": "token-of-bob",
@@ -22,7 +22,7 @@ def log_in(tmp_path_factory):
                 "unset": "\n",
             }
         )
-        yield lambda header: server.do(server.edge.logins.by_header(header))
+        yield lambda header: server.do(server.edge.access.logins.by_header(header))
 
 
 def basic(text: str) -> str:

@@ -77,8 +77,8 @@ def test_a_caller_without_a_proof_gets_no_url(api):
     edge = api.under_test.edge
 
     async def query():
-        with RequestContext(edge.guard, Identity("forge:ada", "read")):
-            return await edge.bundle_urls.signed_query("id", "digest")
+        with RequestContext(edge.access.guard, Identity("forge:ada", "read")):
+            return await edge.fetch.bundle_urls.signed_query("id", "digest")
 
     assert api.under_test.do(query()) is None
 

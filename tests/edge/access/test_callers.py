@@ -12,12 +12,12 @@ from quorepo.rpc.edge.request.origin import Origin
 
 @pytest.fixture
 def created(server, path):
-    server.do(server.edge.repositories.create(path, origin=Origin.of_node("test")))
+    server.do(server.edge.writes.repositories.create(path, origin=Origin.of_node("test")))
     return path
 
 
 def test_a_read_without_a_caller_fails(server, created):
-    reads = server.edge.reads
+    reads = server.edge.replica.reads
     for read in (reads.open, reads.open, reads.open_alone, reads.path_row):  # also from the cache
         with pytest.raises(MissingCaller):
             server.start(read(created))
@@ -28,7 +28,7 @@ def test_a_write_without_a_caller_fails_and_proposes_nothing(server, path):
     proposed = len(server.core.commands)
 
     async def create():
-        await edge.repositories.create(path, origin=edge.origins.new("admin"))
+        await edge.writes.repositories.create(path, origin=edge.base.origins.new("admin"))
 
     with pytest.raises(MissingCaller):
         server.start(create())
@@ -39,15 +39,15 @@ def test_a_write_without_a_caller_fails_and_proposes_nothing(server, path):
 
 def test_the_guard_does_not_authorize_the_node_as_if_it_were_a_user(server, created):
     with pytest.raises(MissingCaller):
-        server.do(server.edge.guard.authorize("read", created))
+        server.do(server.edge.access.guard.authorize("read", created))
 
 
 def test_the_node_is_the_caller_only_inside_its_block(server, created):
     async def read_twice():
         with as_node():
-            await server.edge.reads.open(created)
+            await server.edge.replica.reads.open(created)
         with pytest.raises(MissingCaller):
-            await server.edge.reads.open(created)
+            await server.edge.replica.reads.open(created)
 
     server.start(read_twice())
 
@@ -56,7 +56,7 @@ def test_a_background_job_reads_as_the_node(server, created):
     has_read = asyncio.Event()
 
     async def step():
-        await server.edge.reads.open(created)
+        await server.edge.replica.reads.open(created)
         has_read.set()
 
     with server.running(BackgroundJob("reader", step, 3600.0, starts_at_once=True)):

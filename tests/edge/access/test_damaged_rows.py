@@ -105,7 +105,7 @@ def test_without_a_usable_state_the_edge_starts_and_reports(tmp_path, monkeypatc
             request = repository_pb2.GetRepositoryRequest(path="app")
             assert "damaged" in str(api.refused(api.repositories.GetRepository, request, token))
 
-        assert server.edge.directory.is_in_use  # or no rule would be looked up
+        assert server.edge.replica.directory.is_in_use  # or no rule would be looked up
         for job in server.edge.vital_jobs():
             with contextlib.suppress(DamagedState):  # the runner waits after it
                 server.do(job.step())

@@ -24,7 +24,7 @@ def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
         try:
             for number in range(50):
                 place = Resource(f"{number}{'/a' * 500}")
-                assert not api.under_test.edge.guard.may(ANONYMOUS, "read", place)
+                assert not api.under_test.edge.access.guard.may(ANONYMOUS, "read", place)
             return tracemalloc.get_traced_memory()[0]
         finally:
             tracemalloc.stop()
@@ -34,7 +34,7 @@ def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
 
 def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
     add_user(api)
-    lookups = api.under_test.edge.directory
+    lookups = api.under_test.edge.replica.directory
 
     def busy(_function):
         raise Unavailable("database is locked")
@@ -59,7 +59,9 @@ def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
     )
     with running_edge(edge_config(tmp_path / "data")) as server:
         server.do(
-            server.edge.access_changes.propose(new_key(replace=False), Origin.of_node("test"))
+            server.edge.access.access_changes.propose(
+                new_key(replace=False), Origin.of_node("test")
+            )
         )
         eventually((tmp_path / "data" / "directory-seen").exists, what="the watch has made a turn")
     assert not looks

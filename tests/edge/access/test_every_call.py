@@ -44,7 +44,7 @@ def tokens(api, tmp_path_factory):
     grant(api, shut_out.user, "none", "team/app")
     scraper = "token-of-a-scraper"
     users = {"admin": TOKEN, "prometheus": TokenDigest.of(scraper, "none")}
-    api.under_test.edge.users_file.users = FileUsers(users)
+    api.under_test.edge.base.users_file.users = FileUsers(users)
     return {
         "scraper": scraper,
         "outsider": add_user(api).token,
@@ -133,7 +133,7 @@ def test_a_rename_after_the_check_opens_no_other_repository(api, name, monkeypat
     path, secret, edge = unique("team/own"), unique("secret"), api.under_test.edge
     create(api, path)
     secret_id, user = create(api, secret), add_user(api, "admin", path)
-    authorize = edge.guard.authorize
+    authorize = edge.access.guard.authorize
 
     async def then_swap(*arguments):
         await authorize(*arguments)
@@ -141,7 +141,7 @@ def test_a_rename_after_the_check_opens_no_other_repository(api, name, monkeypat
         for old, new in ((path, f"{path}-away"), (secret, path)):
             await api.under_test.loop.run_in_executor(None, rename, api, old, new)
 
-    monkeypatch.setattr(edge.guard, "authorize", then_swap)
+    monkeypatch.setattr(edge.access.guard, "authorize", then_swap)
     text = answer(api, METHODS[name], path, user.token).text
     assert text.startswith(f"repository {path!r} does not exist (logged in as {user.user!r})")
     assert secret not in text

@@ -28,7 +28,7 @@ from quorepo.v1 import access_pb2, event_pb2, import_pb2
 
 def as_user(api, token, function):
     async def run():
-        guard, logins = api.under_test.edge.guard, api.under_test.edge.logins
+        guard, logins = api.under_test.edge.access.guard, api.under_test.edge.access.logins
         with RequestContext(
             guard, await logins.by_header(f"Bearer {token}") if token else ANONYMOUS
         ):
@@ -66,7 +66,7 @@ def test_another_user_pushes_while_a_flood_holds_all_slots(api, team, work):
     with ThreadPoolExecutor(1) as threads, api.under_test.push_slots_held(flood.user):
         disguised = mint(api, f"{team}/", flood.token, write=True, as_name="other")
         later = threads.submit(work.git, "push", api.under_test.url(f"{team}/a", disguised), "main")
-        eventually(lambda: edge.push_slots.waiting, what="the flood's next push waits")
+        eventually(lambda: edge.pools.push_slots.waiting, what="the flood's next push waits")
         work.git("push", api.under_test.url(f"{team}/b", other.token), "main")
         assert not later.done()
     later.result()
@@ -77,7 +77,7 @@ def test_a_push_and_a_clone_are_served_while_long_jobs_hold_all_workers(
 ):
     # The trials keep their real CPU limit. Only the wall clock is eased, for a busy machine.
     monkeypatch.setattr(worker_pool, "_TRIAL_S_MAX", PATIENCE_S)
-    server, pool = api.under_test, api.under_test.edge.workers
+    server, pool = api.under_test, api.under_test.edge.pools.workers
     work.commit("first")
     taken = [server.do(pool._acquire("")) for _ in range(server.edge.config.workers.count)]
     try:
@@ -122,7 +122,7 @@ def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
     turns, served = BranchQueues(1000, 3), []
 
     async def write(user):
-        with RequestContext(api.under_test.edge.guard, Identity(user)):
+        with RequestContext(api.under_test.edge.access.guard, Identity(user)):
             async with turns.turn("main"):
                 served.append(user)
                 await asyncio.sleep(0)
@@ -154,7 +154,7 @@ def test_another_user_is_served_while_a_flood_holds_all_watches(tmp_path):
         assert reading(api, "app", flood.token) == "OK"
         for call in [*calls, watch(other)]:
             call.cancel()
-        eventually(lambda: not api.under_test.edge.guard.contexts)
+        eventually(lambda: not api.under_test.edge.access.guard.contexts)
         watch(flood).cancel()
 
 

@@ -55,7 +55,9 @@ def test_a_listing_checks_only_what_the_grants_reach(api, team, monkeypatch):
     paths = [f"{team}/{name}" for name in ("a/1", "a/2", "a/secret", "a/ü/3", "a2", "b", "c")]
     for path in paths:
         create(api, path)
-    user, guard, judged = add_user(api, "read", f"{team}/a/"), api.under_test.edge.guard, set()
+    user = add_user(api, "read", f"{team}/a/")
+    guard = api.under_test.edge.access.guard
+    judged = set()
     for role, name in (("none", "a/secret"), ("write", "a/ü/"), ("read", "b")):
         grant(api, user.user, role, f"{team}/{name}")
     may = guard.may
@@ -177,7 +179,9 @@ def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypat
     user = add_user(api, "read")
     grant(api, user.user, "none", team)
     monkeypatch.setattr(
-        api.under_test.edge.pack_switch, "running", [("prune", team), ("prune", "an/other")]
+        api.under_test.edge.maintenance.pack_switch,
+        "running",
+        [("prune", team), ("prune", "an/other")],
     )
     status = str(api.call(api.cluster.GetStatus, cluster_pb2.GetStatusRequest(), user.token))
     assert "prune an/other" in status
@@ -195,7 +199,7 @@ def test_a_search_ends_pages_early_at_readable_paths_and_builds_no_view(api, tea
             grant(api, user.user, "none", f"{team}/{name}")
     monkeypatch.setattr(listings, "_SCANNED_MAX", 2)
     monkeypatch.setattr(visible_repositories, "_BATCHES_MAX", 1)
-    monkeypatch.setattr(api.under_test.edge.reads, "_view", None)
+    monkeypatch.setattr(api.under_test.edge.replica.reads, "_view", None)
     request, pages = PB.ListRepositoriesRequest(filter={"path_contains": "wanted"}), []
     while request.page_token or not pages:
         page = api.call(api.repositories.ListRepositories, request, user.token)

@@ -105,7 +105,7 @@ def test_a_write_to_an_absent_repository_is_not_called_applied(clients, app):
 def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch, entries, refusal):
     clients = clients if refusal == FOREIGN else clients[:1] * 2
     core, request_id, branches = api.under_test.core, str(new_request_uuid()), ("one", "two")
-    sharing = api.under_test.edge.entry_sharing
+    sharing = api.under_test.edge.writes.entry_sharing
     if "shared_entry" not in entries:
         monkeypatch.setattr(sharing, "propose", core.propose)  # as on two nodes
     meet(monkeypatch, sharing, "propose", 2)

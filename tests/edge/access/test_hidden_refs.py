@@ -43,8 +43,8 @@ def secret(server: EdgeUnderTest, work: WorkTree, path: str) -> tuple[str, str]:
 
 def hide(server: EdgeUnderTest, path: str, oid: str) -> None:
     """As the API would: a hidden ref that is set on the server."""
-    view = server.do(server.edge.reads.open(path))
-    command = server.edge.origins.new("admin").command()
+    view = server.do(server.edge.replica.reads.open(path))
+    command = server.edge.base.origins.new("admin").command()
     transaction = command.transaction
     transaction.repository_id = view.repository_id
     transaction.verified_revision = view.row.counter
@@ -58,7 +58,7 @@ def hide(server: EdgeUnderTest, path: str, oid: str) -> None:
 def test_a_hidden_ref_is_not_listed_nor_cloned(
     server: EdgeUnderTest, secret: tuple[str, str], path: str, version: str, tmp_path: Path
 ) -> None:
-    assert HIDDEN in server.do(server.edge.reads.open(path)).refs
+    assert HIDDEN in server.do(server.edge.replica.reads.open(path)).refs
     protocol = ("-c", f"protocol.version={version}")
     assert "internal" not in git(*protocol, "ls-remote", server.url(path)).stdout
     target = tmp_path / "mirror"
@@ -86,7 +86,8 @@ def test_what_a_hidden_ref_reaches_is_refused_by_name_and_by_id(
     assert b"ERR unknown ref refs/internal/keep" in answer.body
     body = packet(b"command=fetch") + b"0001" + packet(b"deepen-not " + HIDDEN)
     body += packet(
-        b"want " + server.do(server.edge.reads.open(path)).refs[b"refs/heads/main"].hex().encode()
+        b"want "
+        + server.do(server.edge.replica.reads.open(path)).refs[b"refs/heads/main"].hex().encode()
     )
     answer = request(server, "POST", f"/{path}/git-upload-pack", body + b"0000", headers)
     assert b"ERR git upload-pack: unknown deepen-not" in answer.body
@@ -105,7 +106,7 @@ def test_a_hidden_commit_is_no_end_of_history_to_go_on_from(
     work.git("push", "--quiet", server.url(path), "main", "secret")
     hide(server, path, oid)
     work.git("push", "--quiet", server.url(path), "--delete", "secret")
-    main = server.do(server.edge.reads.open(path)).refs[b"refs/heads/main"]
+    main = server.do(server.edge.replica.reads.open(path)).refs[b"refs/heads/main"]
     lines = [b"no-progress", b"want " + main.hex().encode(), b"shallow " + oid.encode()]
     lines += [deepening.encode(), *([b"deepen-relative"] if relative else []), b"done"]
     body = packet(b"command=fetch") + b"0001" + b"".join(map(packet, lines)) + b"0000"
@@ -142,7 +143,10 @@ def test_a_push_to_a_hidden_ref_is_refused_in_gits_words(
     for name in ("refs/internal/new", "refs/internal/keep"):
         refused = work.git("push", server.url(path), f"HEAD:{name}", check=False)
         assert "deny updating a hidden ref" in refused.stderr
-    assert list(server.do(server.edge.reads.open(path)).refs) == [b"refs/heads/main", HIDDEN]
+    assert list(server.do(server.edge.replica.reads.open(path)).refs) == [
+        b"refs/heads/main",
+        HIDDEN,
+    ]
 
 
 def test_what_looks_alike_is_not_hidden(
@@ -162,7 +166,9 @@ def test_a_branch_name_does_not_reveal_a_hidden_commit(server, secret, work, pat
     def warns(oid):
         return "another commit" in work.git("push", server.url(path), f"main:{oid}").stderr
 
-    monkeypatch.setattr(server.edge.visible_refs, "hidden_from", lambda _: (b"refs/internal",))
+    monkeypatch.setattr(
+        server.edge.access.visible_refs, "hidden_from", lambda _: (b"refs/internal",)
+    )
     work.git("switch", "main")
     first = work.head()
     work.commit("second")

@@ -21,7 +21,7 @@ def node(api):
 
 
 def identity_of(node, token):
-    return node.do(node.edge.logins.by_header(f"Bearer {token}"))
+    return node.do(node.edge.access.logins.by_header(f"Bearer {token}"))
 
 
 def in_loop(node, function, *arguments):
@@ -34,19 +34,19 @@ def in_loop(node, function, *arguments):
 def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, team):
     resource = Resource(f"{team}/app", create(api, f"{team}/app"))
     with pytest.raises(PermissionDenied):
-        node.do(node.edge.cookies.sealed(ANONYMOUS))
+        node.do(node.edge.access.cookies.sealed(ANONYMOUS))
     with pytest.raises(PermissionDenied):
-        node.do(node.edge.lfs_tokens.header_for(ANONYMOUS, resource, "download"))
+        node.do(node.edge.access.lfs_tokens.header_for(ANONYMOUS, resource, "download"))
 
 
 def test_a_token_whose_cookies_would_not_fit_into_a_header_gets_none(api, node, team):
     identity = identity_of(node, Platform(api, team).token(padding="x" * 16_000))
     with pytest.raises(PermissionDenied, match="too long for a cookie"):
-        node.do(node.edge.cookies.sealed(identity))
+        node.do(node.edge.access.cookies.sealed(identity))
 
 
 def test_an_owner_needs_a_valid_credential_and_a_current_node(api, node):
-    owners = node.edge.owners
+    owners = node.edge.external.owners
     identity = identity_of(node, (user := add_user(api, "admin")).token)
     record = in_loop(node, owners.record, identity, "webhook", Resource("/"))
     assert in_loop(node, owners.admin_of, record, "webhook", Resource("/")).user == user.user
@@ -63,8 +63,8 @@ def test_a_lagging_node_catches_up_before_it_honours_a_grant(api, node, team, mo
     identity = identity_of(node, (user := add_user(api, "write", app)).token)
 
     async def write():
-        with RequestContext(node.edge.guard, identity):
-            await node.edge.guard.authorize("write", app)
+        with RequestContext(node.edge.access.guard, identity):
+            await node.edge.access.guard.authorize("write", app)
 
     node.do(write())
     with mock.patch.object(node.core, "apply", side_effect=Unavailable("behind")):

@@ -100,7 +100,7 @@ def app(api, endpoint, work, tmp_path):
 @pytest.fixture
 def later(api, monkeypatch):
     """Only the clock goes on, as in a cluster where nobody writes."""
-    directory = api.under_test.edge.directory
+    directory = api.under_test.edge.replica.directory
     now_ms = directory.now_ms
     return lambda minutes: monkeypatch.setattr(
         directory, "now_ms", lambda: now_ms() + minutes * MINUTE_MS
@@ -197,7 +197,7 @@ def test_access_begins_with_the_last_change_that_was_needed_for_it(api, client, 
 
 def test_a_refusal_takes_many_short_jobs_and_a_path_takes_none(api, app, monkeypatch):
     app.take_back()
-    walks = api.under_test.edge.metrics.queries.labels("reached", "worker")._value
+    walks = api.under_test.edge.base.metrics.queries.labels("reached", "worker")._value
     monkeypatch.setattr(fork_walks, "_WALK_S", 0)
     with quorepo.Client(app.endpoint, token=add_user(api, "read", app.path).token) as reader:
         before = walks.get()

@@ -49,7 +49,7 @@ def api(key):
         ssh={"host_key_file": folder / "host"},
         callbacks={"allow_http": True, "allow_private": True},
     ) as api:
-        api.under_test.edge.users_file.users = load_users(folder / "tokens.toml")
+        api.under_test.edge.base.users_file.users = load_users(folder / "tokens.toml")
         yield api
 
 
@@ -372,7 +372,7 @@ def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatc
         if command.HasField(kind):
             monkeypatch.undo()
             place = Reservation(old, moved_id, 1)
-            await edge.reservations.rename(place, f"{team}/new", 1, Origin.of_node("admin"))
+            await edge.writes.reservations.rename(place, f"{team}/new", 1, Origin.of_node("admin"))
         return await propose(group, command, *arguments)
 
     monkeypatch.setattr(core, "propose", rename_first)

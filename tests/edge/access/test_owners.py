@@ -14,8 +14,8 @@ from quorepo.v1 import user_pb2
 
 def record(api, token):
     async def ask(edge):
-        identity = await edge.logins.by_header(f"Bearer {token}")
-        return edge.owners.record(identity, "webhook", Resource("/"))
+        identity = await edge.access.logins.by_header(f"Bearer {token}")
+        return edge.external.owners.record(identity, "webhook", Resource("/"))
 
     return api.under_test.do(ask(api.under_test.edge))
 
@@ -24,9 +24,9 @@ def acts_as(api, owner, path):
     """The user, or why its right has ended."""
 
     async def ask(edge):
-        await edge.directory.confirm()
+        await edge.replica.directory.confirm()
         try:
-            return edge.owners.admin_of(owner, "webhook", Resource(path)).user
+            return edge.external.owners.admin_of(owner, "webhook", Resource(path)).user
         except PermissionDenied as error:
             return error.message
 
@@ -53,7 +53,7 @@ def test_the_right_ends_with_that_of_the_user(api, team):
 def test_only_an_admin_of_everything_outlasts_its_token(api, team, monkeypatch):
     users = [add_user(api, "admin", path) for path in (f"{team}/", "/")]
     narrow, wide = (record(api, made.token) for made in users)
-    monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: 2**60)
+    monkeypatch.setattr(api.under_test.edge.replica.directory, "now_ms", lambda: 2**60)
     assert "has expired" in acts_as(api, narrow, f"{team}/")
     assert acts_as(api, wide, f"{team}/") == users[1].user
 
@@ -61,7 +61,7 @@ def test_only_an_admin_of_everything_outlasts_its_token(api, team, monkeypatch):
 def test_a_user_of_the_file(api, monkeypatch):
     owner = record(api, TOKEN)
     assert acts_as(api, owner, "/") == "admin"
-    monkeypatch.delitem(api.under_test.edge.users_file.users.roles, "admin")
+    monkeypatch.delitem(api.under_test.edge.base.users_file.users.roles, "admin")
     assert "auth.tokens_file" in acts_as(api, owner, "/")
 
 
@@ -81,7 +81,7 @@ def test_a_signed_token_owns_nothing(api, team):
 )
 def test_a_site_that_may_be_superseded_is_silent(api, monkeypatch, condition, reason):
     node = api.under_test
-    outbound_policy = OutboundPolicy(node.edge.core, node.edge.config.node)
+    outbound_policy = OutboundPolicy(node.edge.base.core, node.edge.config.node)
     with monkeypatch.context() as patch:
         patch.setattr(node.core, "condition", CoreCondition(**condition))
         assert reason in node.do(outbound_policy.reason())
@@ -92,4 +92,4 @@ def test_a_rehearsal_is_silent(api, tmp_path):
     node = api.under_test
     (tmp_path / REHEARSAL_FILE).touch()
     section = node.edge.config.node.model_copy(update={"data_dir": tmp_path})
-    assert "rehearsal" in node.do(OutboundPolicy(node.edge.core, section).reason())
+    assert "rehearsal" in node.do(OutboundPolicy(node.edge.base.core, section).reason())

@@ -202,16 +202,20 @@ def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, ru
 @pytest.mark.parametrize("action", ["read", "write"])
 def test_what_was_authorized_during_a_fork_is_checked_again(api, client, app, member, action):
     server, path = api.under_test, f"{app}2"
-    server.do(server.edge.reservations.reserve(path, Origin.of_node("admin")))
+    server.do(server.edge.writes.reservations.reserve(path, Origin.of_node("admin")))
 
     async def read(edge):
         with RequestContext(
-            edge.guard, await edge.logins.by_header(f"Bearer {member.token}")
+            edge.access.guard, await edge.access.logins.by_header(f"Bearer {member.token}")
         ) as ctx:
-            await edge.guard.authorize(action, path)
-            edge.guard.contexts.discard(ctx)  # the periodic review may come too late
+            await edge.access.guard.authorize(action, path)
+            edge.access.guard.contexts.discard(ctx)  # the periodic review may come too late
             await asyncio.to_thread(client.repositories.fork, app, path)
-            await (edge.reads.open(path) if action == "read" else edge.pushes.advertise(path, 0))
+            await (
+                edge.replica.reads.open(path)
+                if action == "read"
+                else edge.writes.pushes.advertise(path, 0)
+            )
 
     with pytest.raises((RepositoryNotFound, PermissionDenied)):
         server.do(read(server.edge))

@@ -164,5 +164,5 @@ def test_the_stored_digest_begins_as_that_of_0_14_0_and_is_no_longer_under_the_h
     action = hashlib.sha256(b"CreateRepository").digest()[:16]
     exact = hashlib.sha256(action + request.SerializeToString()).digest()[:16]
     command = [one for one in api.under_test.core.commands if one.HasField("create_repository")][-1]
-    is_held = api.under_test.edge.directory.level == BASE_LEVEL
+    is_held = api.under_test.edge.replica.directory.level == BASE_LEVEL
     assert command.request_digest == (exact if is_held else exact + 2 * exact[:8])

@@ -45,11 +45,11 @@ RANK = {"read": 0, "write": 1, "admin": 2}
 
 @pytest.fixture(params=["read", "write", "admin"])
 def role(api: Api, request: pytest.FixtureRequest) -> Iterator[Role]:
-    before = api.under_test.edge.users_file.users
+    before = api.under_test.edge.base.users_file.users
     role: Role = request.param
-    api.under_test.edge.users_file.users = FileUsers({"someone": TokenDigest.of(TOKEN, role)})
+    api.under_test.edge.base.users_file.users = FileUsers({"someone": TokenDigest.of(TOKEN, role)})
     yield role
-    api.under_test.edge.users_file.users = before
+    api.under_test.edge.base.users_file.users = before
 
 
 def test_a_role_may_do_its_part(api: Api, role: Role, path: str) -> None:

@@ -28,7 +28,7 @@ def api(tmp_path_factory):
             ):
                 digest = hashlib.sha256(token.encode()).hexdigest()
                 print(f'{name} = {{ role = "{role}", sha256 = "{digest}" }}', file=file)
-        edge.users_file.users = load_users(path)
+        edge.base.users_file.users = load_users(path)
         create(api, "team/app")
         yield api
 

@@ -110,8 +110,8 @@ def test_the_clock_of_an_issuer_may_be_a_minute_off(api, team, app):
 
 def test_a_node_whose_clock_is_behind_goes_by_log_time(api, team, app, monkeypatch):
     platform, edge = Platform(api, team), api.under_test.edge
-    monkeypatch.setattr(edge.clock, "now_ms", lambda: int(time.time() - 3600) * 1000)
-    api.under_test.do(edge.directory.confirm())
+    monkeypatch.setattr(edge.base.clock, "now_ms", lambda: int(time.time() - 3600) * 1000)
+    api.under_test.do(edge.replica.directory.confirm())
     assert reading(api, app, platform.token(iat=-3700, exp=-600)) == "UNAUTHENTICATED"
     assert reading(api, app, platform.token()) == "OK"
 
@@ -193,7 +193,9 @@ def test_a_minted_token_makes_none_that_exceeds_or_outlives_it(api, team, app, m
     assert outcome(mint, api, app, parent, write=True) == "PERMISSION_DENIED"
     child = mint(api, app, parent, ttl_s=6000)
     assert reading(api, app, child) == "OK"
-    monkeypatch.setattr(api.under_test.edge.clock, "now_ms", lambda: int(time.time() + 602) * 1000)
+    monkeypatch.setattr(
+        api.under_test.edge.base.clock, "now_ms", lambda: int(time.time() + 602) * 1000
+    )
     assert reading(api, app, child) == "UNAUTHENTICATED"
 
 
@@ -229,7 +231,7 @@ def test_one_call_forks_and_answers_with_url_and_token(api, team, app, work):
 @pytest.mark.parametrize("changed", [{"maker_id": ""}, {"reach": []}])
 def test_the_signing_key_makes_no_token_without_a_maker_or_a_limit(api, app, changed):
     async def keys():
-        return api.under_test.edge.directory.rows(access.signing_key)
+        return api.under_test.edge.replica.directory.rows(access.signing_key)
 
     claims = jwt.decode(mint(api, app), options={"verify_signature": False})
     [key] = api.under_test.do(keys())

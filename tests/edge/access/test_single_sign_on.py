@@ -82,7 +82,9 @@ def test_a_removed_person_loses_access_when_the_token_expires(api, endpoint, pro
     assert provider.refresh(tokens["refresh_token"])["error"] == "invalid_grant"
     end = caller(endpoint, tokens["id_token"]).expire_time
     assert (end - datetime.now(UTC)).total_seconds() <= tokens["expires_in"]
-    monkeypatch.setattr(api.under_test.edge.clock, "now_ms", lambda: int(end.timestamp() * 1000))
+    monkeypatch.setattr(
+        api.under_test.edge.base.clock, "now_ms", lambda: int(end.timestamp() * 1000)
+    )
     with pytest.raises(errors.Unauthenticated, match="expired"):
         caller(endpoint, tokens["id_token"])
 

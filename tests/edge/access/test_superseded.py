@@ -17,7 +17,7 @@ def core(api):
 def report(api, **condition):
     """Lets the core report a condition, and the edge notice it."""
     api.under_test.core.condition = CoreCondition(**condition)
-    api.under_test.do(api.under_test.edge.readiness.check())
+    api.under_test.do(api.under_test.edge.health.readiness.check())
 
 
 def test_reads_are_refused_and_the_status_is_served(api, core, pushed, path):

@@ -138,7 +138,7 @@ def test_a_shared_build_outlives_the_token_of_its_first_caller(api, team, work, 
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
     users, edge = [add_user(api, "read", team) for _ in range(2)], api.under_test.edge
-    builds, proceed, callers = edge.fetch_cache._builds, asyncio.Event(), []
+    builds, proceed, callers = edge.replica.fetch_cache._builds, asyncio.Event(), []
     run = builds.run
 
     async def slowly(key, build, listener):
@@ -181,7 +181,7 @@ def test_transfers_outlast_their_token_for_a_while(api, team, work, monkeypatch,
     next(events := api.events.Watch(watch, metadata=metadata, timeout=PATIENCE_S))
 
     def running():
-        contexts = list(node.edge.guard.contexts)
+        contexts = list(node.edge.access.guard.contexts)
         return {ctx.action for ctx in contexts if team in ctx.allowed} - {"Watch", "lfs_batch"}
 
     with contextlib.ExitStack() as stack:
@@ -191,8 +191,8 @@ def test_transfers_outlast_their_token_for_a_while(api, team, work, monkeypatch,
             connection.request(method, target, None, headers | {"Content-Length": len(body)})
             begun[connection] = body
         eventually(lambda: running() == {"fetch", "push", "lfs_upload"})
-        late_ms = node.edge.directory.now_ms() + (66 if end == "too late" else 30) * 60_000
-        monkeypatch.setattr(node.edge.directory, "now_ms", lambda: late_ms)
+        late_ms = node.edge.replica.directory.now_ms() + (66 if end == "too late" else 30) * 60_000
+        monkeypatch.setattr(node.edge.replica.directory, "now_ms", lambda: late_ms)
         with pytest.raises(grpc.RpcError, match="expired"):
             list(events)
         for method, target, headers, body in transfers:

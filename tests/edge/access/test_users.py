@@ -36,8 +36,8 @@ def call(api, method, by=TOKEN, **fields):
 
 
 def later(api, monkeypatch, seconds):
-    clock = api.under_test.edge.clock.now_ms
-    monkeypatch.setattr(api.under_test.edge.clock, "now_ms", lambda: clock() + seconds * 1000)
+    clock = api.under_test.edge.base.clock.now_ms
+    monkeypatch.setattr(api.under_test.edge.base.clock, "now_ms", lambda: clock() + seconds * 1000)
 
 
 def test_a_revoked_token_opens_nothing_and_the_others_stay(api):
@@ -120,7 +120,7 @@ def test_a_key_pushes_until_it_is_removed(api, team, work, tmp_path):
 
 
 def test_without_a_majority_a_node_goes_by_what_it_knew_for_a_while(api, monkeypatch):
-    user, directory = add_user(api, "read"), api.under_test.edge.directory
+    user, directory = add_user(api, "read"), api.under_test.edge.replica.directory
 
     def outcomes():
         return [reading(api, "app", t, local=True) for t in (TOKEN, user.token, new_token())]
@@ -142,7 +142,7 @@ def test_a_token_that_equals_a_login_name_does_not_capture_other_users(api):
 
     def caller(basic):
         header = "Basic " + base64.b64encode(basic.encode()).decode()
-        return api.under_test.do(api.under_test.edge.logins.by_header(header)).user
+        return api.under_test.do(api.under_test.edge.access.logins.by_header(header)).user
 
     for token in (user.token, mint(api, "app", user.token)):
         forms = f"git:{token}", f"{token}:", f"{token}:git"
@@ -166,13 +166,13 @@ def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monk
         return wait
 
     monkeypatch.setattr(core, "has_leader", False)
-    api.under_test.do(edge.directory.confirm())
+    api.under_test.do(edge.replica.directory.confirm())
     monkeypatch.setattr(core, "propose", outwaiting_the_cut(core.propose))
-    confirm = outwaiting_the_cut(edge.states.confirm_directory)
-    monkeypatch.setattr(edge.states, "confirm_directory", confirm)
+    confirm = outwaiting_the_cut(edge.replica.states.confirm_directory)
+    monkeypatch.setattr(edge.replica.states, "confirm_directory", confirm)
     assert outcome(call, api, "CreateToken", user.token, user=user.user) == "UNAUTHENTICATED"
     assert not call(api, "GetUser", user=user.user).tokens
-    eventually(lambda: not edge.directory.is_cut_off, what="the majority is heard")
+    eventually(lambda: not edge.replica.directory.is_cut_off, what="the majority is heard")
 
 
 def test_at_the_limit_a_new_token_replaces_the_one_that_expired_first(api, monkeypatch):

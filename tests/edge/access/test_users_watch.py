@@ -16,7 +16,7 @@ OTHER = "the-token-of-another-user"
 class File:
     def __init__(self, api):
         self._server = api.under_test
-        self._watch = self._server.edge.users_file
+        self._watch = self._server.edge.base.users_file
         self.path = self._server.edge.config.auth.tokens_file
 
     def write(self, text, checks=2):
@@ -30,7 +30,9 @@ class File:
             self._server.do(self._watch.refresh())
 
     def unusable(self):
-        return self._server.edge.metrics.registry.get_sample_value("quorepo_users_file_unusable")
+        return self._server.edge.base.metrics.registry.get_sample_value(
+            "quorepo_users_file_unusable"
+        )
 
 
 @pytest.fixture

@@ -306,8 +306,8 @@ def test_a_refused_token_is_named_in_the_audit_and_not_to_the_client(api, team, 
         elif end == "expired":
             user = client.users.create_token(user.user, ttl_s=60)
             token = user.token
-            later_ms = api.under_test.edge.directory.now_ms() + 120_000
-            monkeypatch.setattr(api.under_test.edge.directory, "now_ms", lambda: later_ms)
+            later_ms = api.under_test.edge.replica.directory.now_ms() + 120_000
+            monkeypatch.setattr(api.under_test.edge.replica.directory, "now_ms", lambda: later_ms)
         else:
             client.users.revoke_token(user.user, user.id)
 

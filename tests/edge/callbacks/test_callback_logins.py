@@ -106,7 +106,7 @@ def test_answers_are_remembered_within_bounds(forge, status, monkeypatch):
 
 @pytest.mark.parametrize("cause", ["no majority", "no answer"])
 def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monkeypatch, cause):
-    logins = api.under_test.edge.logins
+    logins = api.under_test.edge.access.logins
 
     async def check_again():
         identity = await logins.by_header("Bearer w", app)

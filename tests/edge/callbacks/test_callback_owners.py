@@ -49,7 +49,7 @@ def cli(edge, tmp_path):
 def store(api, scope, record):
     edge = api.under_test.edge
     change = ChangeAccess(set_policy={"kind": "callback", "scope": scope, "record": record})
-    api.under_test.do(edge.access_changes.propose(change, edge.origins.new("admin")))
+    api.under_test.do(edge.access.access_changes.propose(change, edge.base.origins.new("admin")))
 
 
 @pytest.mark.parametrize("end", ["remove", "disable", "revoke", "grant"])
@@ -82,7 +82,7 @@ def test_a_groups_demotion_names_what_stops_and_health_counts_it(
     api, edge, admin, tenant, lead, team
 ):
     def count():
-        api.under_test.do(edge.owners.job().step())
+        api.under_test.do(edge.external.owners.job().step())
         status = admin.call(GetStatusRequest(this_node_only=True))
         stopped = sum(node.stopped_callbacks for node in status.nodes)
         assert ("callback_stopped" in {one.kind for one in assess(status).problems}) == bool(
@@ -132,7 +132,7 @@ def test_a_callback_outlasts_a_token_but_not_the_last_one(
 ):
     tenant.callbacks.set(team, NOWHERE, secret=SECRET)
     later = admin.users.create_token(lead.user, never_expires=True)
-    monkeypatch.setattr(edge.directory, "now_ms", lambda: 2**60)
+    monkeypatch.setattr(edge.replica.directory, "now_ms", lambda: 2**60)
     assert [each.problem for each in admin.callbacks.list(team)] == [""]
     admin.users.revoke_token(lead.user, later.id)
     assert "has expired" in next(iter(admin.callbacks.list(team))).problem
@@ -154,7 +154,7 @@ def test_a_restore_does_not_bring_back_a_url_that_was_given_up(
 ):
     def record():
         async def read():
-            return callbacks_on(edge.directory, (team,))
+            return callbacks_on(edge.replica.directory, (team,))
 
         [found] = api.under_test.do(read())
         return record_of(callback_pb2.Callback(url=found.url, timeout_s=60), SECRET, found.owner)

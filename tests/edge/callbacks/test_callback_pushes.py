@@ -275,7 +275,7 @@ FAULTS = {
 def test_a_failure_refuses_unless_the_callback_fails_open(edge, hook, admin, push, app, fault):
     answer, words = FAULTS[fault]
     timeout_s = 0.2 if answer in (hangs, drips) else 60
-    failed = edge.metrics.callbacks.labels("push", "failed")._value
+    failed = edge.base.metrics.callbacks.labels("push", "failed")._value
     before, hook.answer = failed.get(), lambda asked: answer(hook)
     hook.set(timeout_s)
     told = push("main", check=False).stderr
@@ -285,7 +285,7 @@ def test_a_failure_refuses_unless_the_callback_fails_open(edge, hook, admin, pus
     hook.set(timeout_s, fail_open=True)
     assert words in push("main").stderr
     assert failed.get() == before + 2
-    assert edge.metrics.pushes.labels("failed")._value.get() == 0
+    assert edge.base.metrics.pushes.labels("failed")._value.get() == 0
 
 
 def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
@@ -374,12 +374,15 @@ def test_a_plain_openssl_ca_is_trusted_also_with_the_defaults_of_python_3_13(
     monkeypatch.setattr(ssl, "create_default_context", strict)
     with serving_hook(tls) as hook:
         admin.callbacks.set(team, hook.url.replace("http", "https"), secret=SECRET, timeout_s=60)
-        monkeypatch.setattr(edge.sender, "_tls", None)
+        monkeypatch.setattr(edge.external.sender, "_tls", None)
         monkeypatch.setitem(edge.config.callbacks.__dict__, "ca_file", None)
         assert "unable to get local issuer" in push("main", check=False).stderr
         [failed] = [each for each in caplog.records if each.message == "callback failed"]
         assert "CERTIFICATE_VERIFY_FAILED" in failed.fields["cause"]
-        edge.sender._tls, edge.config.callbacks.__dict__["ca_file"] = None, tmp_path / "ca.pem"
+        edge.external.sender._tls, edge.config.callbacks.__dict__["ca_file"] = (
+            None,
+            tmp_path / "ca.pem",
+        )
         push("main")
 
 

@@ -36,7 +36,7 @@ def leave_during_the_callback(api, hook, attempt, answer):
     first = attempt()
     eventually(lambda: hook.asked, what="the callback is asked")
     first.cancel()
-    eventually(lambda: not api.under_test.edge.calls.taken, what="the node has noticed")
+    eventually(lambda: not api.under_test.edge.api.calls.taken, what="the node has noticed")
     return may_answer
 
 
@@ -72,10 +72,12 @@ def test_a_retry_of_a_finished_fork_asks_no_callback(api, admin, hook, attempt, 
 def test_beyond_a_limit_a_fork_ends_with_its_client(api, admin, edge, hook, attempt, team):
     with pytest.MonkeyPatch.context() as patch:
         real = Shares.take
-        patch.setattr(Shares, "take", lambda self, user: self is edge.calls and real(self, user))
+        patch.setattr(
+            Shares, "take", lambda self, user: self is edge.api.calls and real(self, user)
+        )
         may_answer = leave_during_the_callback(api, hook, attempt, YES)
 
-    assert api.under_test.do(edge.tasks.drain(PATIENCE_S / 10)) == 0
+    assert api.under_test.do(edge.base.tasks.drain(PATIENCE_S / 10)) == 0
     may_answer.set()
     assert not admin.repositories.exists(f"{team}fork")
 

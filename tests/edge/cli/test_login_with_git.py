@@ -33,7 +33,7 @@ def api(tmp_path_factory):
 @pytest.fixture
 def sso(api, client, team, tmp_path, monkeypatch):
     """A provider that approves at once, and requires PKCE as Keycloak can."""
-    directory, ahead_s, challenges = api.under_test.edge.directory, [], []
+    directory, ahead_s, challenges = api.under_test.edge.replica.directory, [], []
     monkeypatch.setattr(directory, "now_ms", lambda: int((time.time() + sum(ahead_s)) * 1000))
     no_pauses = SimpleNamespace(sleep=lambda _: None, monotonic=time.monotonic, time=time.time)
     monkeypatch.setattr(oidc, "time", no_pauses)

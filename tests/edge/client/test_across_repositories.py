@@ -89,7 +89,7 @@ def connect(api, token=TOKEN):
 
 def stored(api, path):
     """Every object in the repository's packs, reached or not."""
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     return {oid.hex() for pack in view.packs.packs for oid in pack.iter_oids()}
 
 
@@ -117,7 +117,7 @@ def test_a_fetch_copies_exactly_what_the_revision_needs(
     assert client.operations.fetch_ref(target, ref, revision, source_repository=SOURCE).oid == oid
     needed = set(source.ask("rev-list", "--objects", "--no-object-names", oid).split())
     assert stored(api, target) == before | needed == reached(api, target, tmp_path)
-    view = api.under_test.do(api.under_test.edge.reads.open(target))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(target))
     assert view.packs.packs[-1].object_count == len(needed - before)
     client.operations.fetch_ref(target, "refs/again/one", oid, source_repository=SOURCE)
     assert client.repositories.get(target).pack_count == len(view.packs.packs)
@@ -268,7 +268,7 @@ def test_a_source_that_may_not_be_read_looks_missing(api, client, source, target
 def test_the_right_to_read_is_checked_again_before_the_proposal(
     api, client, source, target, monkeypatch
 ):
-    monkeypatch.setattr(type(api.under_test.edge.guard), "_review", lambda *_: None)
+    monkeypatch.setattr(type(api.under_test.edge.access.guard), "_review", lambda *_: None)
     user = add_user(api, "write", target)
     grant(api, user.user, "read", SOURCE)
     with serving_hook() as hook, connect(api, user.token) as own:
@@ -286,7 +286,7 @@ def test_a_deletion_of_the_source_harms_neither_the_copy_nor_a_repeat(
     fork, commit = client.repositories.fork(SOURCE, unique("bob/app")).path, Operations._commit
 
     async def delete_first(*arguments):
-        await api.under_test.edge.states.in_thread(lambda: client.repositories.delete(fork))
+        await api.under_test.edge.replica.states.in_thread(lambda: client.repositories.delete(fork))
         return await commit(*arguments)
 
     monkeypatch.setattr(Operations, "_commit", delete_first)
@@ -312,7 +312,7 @@ def test_a_prune_of_the_source_does_not_harm_a_running_copy(
 
     async def prune_first(*arguments):
         monkeypatch.undo()
-        await api.under_test.edge.states.in_thread(prune)
+        await api.under_test.edge.replica.states.in_thread(prune)
         return await original(*arguments)
 
     monkeypatch.setattr(Operations, step, prune_first)
@@ -329,7 +329,9 @@ def test_a_copy_is_made_once_although_another_ref_changes_meanwhile(
     async def beside_a_write(*arguments):
         copies.append(await make(*arguments))
         other = [RefUpdate(f"refs/heads/other{len(copies)}", source.base, "")]
-        await api.under_test.edge.states.in_thread(lambda: client.refs.update(target, other))
+        await api.under_test.edge.replica.states.in_thread(
+            lambda: client.refs.update(target, other)
+        )
         return copies[-1]
 
     monkeypatch.setattr(Operations, "make", beside_a_write)
@@ -339,7 +341,7 @@ def test_a_copy_is_made_once_although_another_ref_changes_meanwhile(
 
 
 def test_a_copy_stops_at_the_reserve_of_the_disk(api, client, source, target, monkeypatch):
-    disk = api.under_test.edge.disk
+    disk = api.under_test.edge.replica.disk
     monkeypatch.setattr(disk, "check_new", lambda *_: None)  # there was room at the start
     monkeypatch.setattr(type(disk), "reserve_bytes", 2**60)
     with pytest.raises(errors.ApiError, match="kept in reserve"):

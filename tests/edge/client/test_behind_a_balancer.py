@@ -69,7 +69,7 @@ def make_ready(first):
     node = first.under_test
     node.core.has_leader = True
     node.core.draining = False
-    eventually(lambda: serves(first.channel) and not node.edge.shedding.is_set())
+    eventually(lambda: serves(first.channel) and not node.edge.base.shedding.is_set())
     return node
 
 
@@ -116,7 +116,7 @@ def test_the_python_client_reconnects_and_keeps_its_download(
     first, balancer, api, large, path, monkeypatch
 ):
     edge = first.under_test.edge
-    monkeypatch.setattr(edge.methods, "downloads", {"so that the node sends no GOAWAY"})
+    monkeypatch.setattr(edge.api.methods, "downloads", {"so that the node sends no GOAWAY"})
     monkeypatch.setattr(transport, "_HEALTH_INTERVAL_S", 0)
     request, content = large
     with quorepo.Client(balancer.address, token=TOKEN) as client:
@@ -133,8 +133,10 @@ def test_the_python_client_reconnects_and_keeps_its_download(
 
 def test_a_generated_client_is_moved_once_its_download_is_whole(node, balancer, large, monkeypatch):
     monkeypatch.setattr(grpc_server, "_GOAWAY_S_FIRST", 0)
-    checked_at = node.edge.readiness._checked_at
-    eventually(lambda: node.edge.readiness._checked_at > checked_at, what="the new time applies")
+    checked_at = node.edge.health.readiness._checked_at
+    eventually(
+        lambda: node.edge.health.readiness._checked_at > checked_at, what="the new time applies"
+    )
     request, content = large
     with grpc.insecure_channel(balancer.address) as channel:
         download = blob_pb2_grpc.BlobServiceStub(channel).ReadBlob(request, metadata=LOGIN)
@@ -153,8 +155,8 @@ def test_a_drained_node_ends_keep_alive_and_takes_pushes_during_its_delay(
     eventually(lambda: not keeps_alive(node), timeout_s=5)
     work.commit("first")
     work.git("push", node.url(path), "main")
-    monkeypatch.setattr(node.edge.readiness, "_ready_at", time.monotonic() - 3600)
-    node.do(node.edge.readiness.check())
+    monkeypatch.setattr(node.edge.health.readiness, "_ready_at", time.monotonic() - 3600)
+    node.do(node.edge.health.readiness.check())
     assert "drained" in work.git("push", node.url(path), "main:late", check=False).stderr
 
 

@@ -70,7 +70,7 @@ def test_an_empty_value_is_not_taken_for_a_generous_default(client):
 
 
 def test_a_token_survives_lost_answers(api, client, endpoint, monkeypatch):
-    core, failures = api.under_test.edge.core, []
+    core, failures = api.under_test.edge.base.core, []
     propose = core.propose
 
     async def without_answer(group, command, timeout_s):

@@ -60,7 +60,7 @@ def long_ago(api, client, work):
     """30 days ago, a force push made revision 1.2 of APP and left a commit unreachable."""
     node = api.under_test
     node.core.ahead_ms = -30 * DAY_S * 1000
-    node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    node.edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
     work.git("push", node.url(APP), "main")
     node.core.ahead_ms += DAY_S * 1000
     work.git("push", node.url(APP), "+main~:main")
@@ -80,7 +80,7 @@ def run(tmp_path, endpoint):
 
 def begin_timeline(api, number):
     async def begin():
-        command = api.under_test.edge.origins.new("restore").command()
+        command = api.under_test.edge.base.origins.new("restore").command()
         command.begin_timeline.number, command.begin_timeline.cause = number, "restore"
         for group in (0, 1):
             await api.under_test.core.propose(group, command, 10)
@@ -168,16 +168,16 @@ def test_a_purge_names_all_copies_and_its_repeat_the_forks(api, client, work):
 def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     edge = api.under_test.edge
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
-    assert edge.fetch_cache.answers_held
+    assert edge.replica.fetch_cache.answers_held
     assert list(client.commits.list(APP, "main"))
-    assert edge.history._caches
-    of_pages = KeptAnswers(edge.memory, 10_000)
+    assert edge.content.history._caches
+    of_pages = KeptAnswers(edge.base.memory, 10_000)
     of_pages.keep("file", "secret", 6)
     client.repositories.purge(client.repositories.delete(APP).repository_id)
-    with api.under_test.running(edge.fetches.job()):
-        eventually(lambda: not edge.fetch_cache.answers_held)
-    assert not edge.small_replies.bytes_held
-    assert not edge.history._caches
+    with api.under_test.running(edge.fetch.fetches.job()):
+        eventually(lambda: not edge.replica.fetch_cache.answers_held)
+    assert not edge.fetch.small_replies.bytes_held
+    assert not edge.content.history._caches
     assert not of_pages.bytes_held
 
 
@@ -276,7 +276,7 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
     tag("old")
     token = next(client.refs.log(APP, page_size=1).pages()).next_token
     begin_timeline(api, 3)
-    assert not api.under_test.edge.directory.is_in_use
+    assert not api.under_test.edge.replica.directory.is_in_use
     assert tag("new") == Revision(3, 3)
     assert [str(entry.revision) for entry in client.refs.log(APP)] == ["3.3", "1.2", "1.1"]
     assert len(next(client.refs.log(APP).pages(token)).items) == 1
@@ -326,9 +326,17 @@ def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
     _created, pushed, renamed = events(client, 3)
     node = api.under_test
     node.core.ahead_ms = 30 * DAY_S * 1000
-    node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
-    node.do(node.edge.history_cuts.cut(node.edge.origins.new("admin"), node.edge.clock.now_ms()))
-    node.do(node.edge.repositories.create("team/later", origin=node.edge.origins.new("admin")))
+    node.edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    node.do(
+        node.edge.maintenance.history_cuts.cut(
+            node.edge.base.origins.new("admin"), node.edge.base.clock.now_ms()
+        )
+    )
+    node.do(
+        node.edge.writes.repositories.create(
+            "team/later", origin=node.edge.base.origins.new("admin")
+        )
+    )
     with pytest.raises(errors.CursorOutOfRange, match="history was cut"):
         events(client, 1, pushed.cursor)
     assert [events(client, 1, at)[0].path for at in (b"", renamed.cursor)] == ["team/later"] * 2
@@ -372,7 +380,7 @@ def test_the_leader_cuts_by_its_retention(api, client, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "condition", CoreCondition(deletion_pause_s=60))
         entries = len(api.under_test.core.commands)
-        api.under_test.do(api.under_test.edge.history_cuts.jobs()[0].step())
+        api.under_test.do(api.under_test.edge.maintenance.history_cuts.jobs()[0].step())
         assert len(api.under_test.core.commands) == entries
-    with api.under_test.running(*api.under_test.edge.history_cuts.jobs()):
+    with api.under_test.running(*api.under_test.edge.maintenance.history_cuts.jobs()):
         eventually(lambda: len(list(client.refs.log(APP))) == 1)

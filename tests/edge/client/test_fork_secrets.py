@@ -268,7 +268,7 @@ def short_jobs(api, client, source, path, monkeypatch):
     """Forks the source to `path`, and returns a function that counts the jobs of later walks."""
     client.repositories.fork(SOURCE, path)
     monkeypatch.setattr(fork_walks, "_WALK_S", 0)
-    walks = api.under_test.edge.metrics.queries.labels("reached", "worker")._value
+    walks = api.under_test.edge.base.metrics.queries.labels("reached", "worker")._value
     before = walks.get()
     return lambda: walks.get() - before
 
@@ -351,7 +351,7 @@ def test_the_ids_of_the_history_that_a_cut_leaves_keep_working(tmp_path, work):
     ):
         node = api.under_test
         node.core.ahead_ms = -30 * 86_400_000
-        node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+        node.edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
         work.git("push", node.url(SOURCE), f"{first}:refs/heads/main")
         client.repositories.fork(SOURCE, "fork", request_id=str(uuid.uuid4()))  # it holds no time
         assert found(client, "fork", first) == [first]

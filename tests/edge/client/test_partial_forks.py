@@ -71,7 +71,7 @@ def names(client, path):
 
 def stored(api, repository_id):
     """git's list of the objects in the repository's folder."""
-    folder = api.under_test.edge.states.layout(GROUP_STORAGE).repository(repository_id)
+    folder = api.under_test.edge.replica.states.layout(GROUP_STORAGE).repository(repository_id)
     indexes = folder.glob("objects/pack/*.idx")
     listed = "".join(git("verify-pack", "--verbose", str(index)).stdout for index in indexes)
     return {line[:40]: line.split()[6:] for line in listed.splitlines() if line[40:41] == " "}

@@ -32,7 +32,7 @@ def node(tmp_path_factory):
         key = node.core.commands[-1].transaction.repository_id
 
         async def propose(words):
-            members = [node.edge.origins.new(word).command() for word in words]
+            members = [node.edge.base.origins.new(word).command() for word in words]
             for one in members:
                 tags = [f"refs/tags/{letter}".encode() for letter in one.actor]
                 updates = (log_pb2.RefUpdate(name=name, new_oid=oid) for name in tags)
@@ -78,7 +78,7 @@ def test_the_audit_pages_through_an_entry(client, monkeypatch):
 def test_a_kept_answer_has_its_own_actor(node):
     for member in node.core.commands[-1].shared_entry.members:
         asked = member.command.request_id
-        kept = node.edge.states.reader(1).read(
+        kept = node.edge.replica.states.reader(1).read(
             lambda state, a=asked: callers.stored_results(state, [a])
         )
         assert [one.actor for one in kept] == [member.command.actor]

@@ -384,8 +384,8 @@ async def test_an_edge_batches_as_its_configuration_says(socket_path: Path, tmp_
         serving(core, socket_path),
         open_edge(config, socket_path, FileUsers({})) as edge,
     ):
-        await edge.core.read_index([1], 60.0)
-        await asyncio.gather(*(edge.core.propose(1, moving(n), 60.0) for n in range(4)))
+        await edge.base.core.read_index([1], 60.0)
+        await asyncio.gather(*(edge.base.core.propose(1, moving(n), 60.0) for n in range(4)))
     assert core.shared == [2, 2]
 
 

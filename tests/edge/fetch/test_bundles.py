@@ -133,7 +133,7 @@ def test_all_bytes_of_a_bundle_count_for_its_repository(
     server: EdgeUnderTest, pushed: WorkTree
 ) -> None:
     async def sent() -> int:
-        return server.edge.guard.usage_by_repository.sums()["bundles/app"].sent_bytes
+        return server.edge.access.guard.usage_by_repository.sums()["bundles/app"].sent_bytes
 
     url = url_of(ask(server, "bundles/app"))
     before = server.do(sent())
@@ -147,9 +147,9 @@ def test_sha256_repositories_have_bundles_of_version_3(
     from quorepo.storage.objectformat import ObjectFormat
 
     server.do(
-        server.edge.repositories.create(
+        server.edge.writes.repositories.create(
             "bundles/long",
-            origin=server.edge.origins.new("admin"),
+            origin=server.edge.base.origins.new("admin"),
             object_format=ObjectFormat.SHA256,
         )
     )
@@ -199,13 +199,13 @@ def test_whether_there_is_a_repository_is_told_to_nobody(
 
 def test_a_url_ends(server: EdgeUnderTest, pushed: WorkTree) -> None:
     uri = url_of(ask(server, "bundles/app"))
-    usual = server.edge.clock.now_ms
+    usual = server.edge.base.clock.now_ms
     late_ms = usual() + int(server.edge.config.limits.bundle_url_s * 1000) + 2000
-    server.edge.clock.now_ms = lambda: late_ms
+    server.edge.base.clock.now_ms = lambda: late_ms
     try:
         answer = get(server, uri)
     finally:
-        server.edge.clock.now_ms = usual
+        server.edge.base.clock.now_ms = usual
     assert answer.status == 403
     assert b"this bundle URL has expired" in answer.body
 
@@ -216,7 +216,7 @@ def test_what_a_reader_may_not_see_is_in_no_bundle(server: EdgeUnderTest, tmp_pa
     work.git("push", "--quiet", server.url("bundles/hidden"), "main")
     before = refs_of(server.url("bundles/hidden"))
     uri = url_of(ask(server, "bundles/hidden"), "bundles/hidden")
-    view = server.do(server.edge.reads.open("bundles/hidden"))
+    view = server.do(server.edge.replica.reads.open("bundles/hidden"))
     assert get(server, uri).status == 200
     # main goes back behind what the pack holds; only an internal ref keeps it.
     old = work.git("rev-parse", "main~150").stdout.strip()
@@ -232,8 +232,10 @@ def test_what_a_reader_may_not_see_is_in_no_bundle(server: EdgeUnderTest, tmp_pa
 def test_a_clone_at_a_former_path_gets_the_bundle(server: EdgeUnderTest, pushed: WorkTree) -> None:
     edge, old = server.edge, "bundles/old"
     pushed.git("push", "--quiet", server.url(old), "main")
-    place = server.do(edge.repositories.resolve(old))
-    server.do(edge.reservations.rename(place, "bundles/new", 1, edge.origins.new("admin")))
+    place = server.do(edge.writes.repositories.resolve(old))
+    server.do(
+        edge.writes.reservations.rename(place, "bundles/new", 1, edge.base.origins.new("admin"))
+    )
     assert get(server, url_of(ask(server, old), old)).status == 200
 
 

@@ -76,8 +76,8 @@ class Busy:
 
     def derive(self):
         edge = self.server.edge
-        view = self.server.do(edge.reads.open(self.path))
-        self.server.do(edge.workers.run(Derive(view.pack_digests[0]), view.describe(), 60))
+        view = self.server.do(edge.replica.reads.open(self.path))
+        self.server.do(edge.pools.workers.run(Derive(view.pack_digests[0]), view.describe(), 60))
 
     def reached(self, *revisions):
         return set(self.git("rev-list", "--objects", "--no-object-names", *revisions).split())
@@ -115,7 +115,7 @@ class Busy:
 
 @pytest.fixture
 def busy(server, source, path, tmp_path, monkeypatch):
-    busy, run = Busy(server, source, path, tmp_path), server.edge.workers.run
+    busy, run = Busy(server, source, path, tmp_path), server.edge.pools.workers.run
 
     async def counting(job, *arguments):
         if job.name != "build_pack":
@@ -124,7 +124,7 @@ def busy(server, source, path, tmp_path, monkeypatch):
         busy.builds.append(built := await run(job, *arguments))
         return built
 
-    monkeypatch.setattr(server.edge.workers, "run", counting)
+    monkeypatch.setattr(server.edge.pools.workers, "run", counting)
     return busy
 
 
@@ -179,7 +179,7 @@ def test_an_answer_with_more_than_its_wants_ends_with_a_force_push(busy):
 
 
 def test_nor_does_a_later_client_share_its_build(busy):
-    builds = busy.server.edge.fetch_cache._builds
+    builds = busy.server.edge.replica.fetch_cache._builds
     busy.may_build.clear()
     with ThreadPoolExecutor(2) as pool:
         try:

@@ -30,25 +30,25 @@ def try_clone(url, folder):
 
 @pytest.mark.parametrize("size", [1000, 200_000], ids=["small", "large"])
 def test_a_damaged_cached_answer_is_built_again(server, work, path, tmp_path, monkeypatch, size):
-    monkeypatch.setattr(server.edge.fetches, "small_replies", SmallReplies(0))
+    monkeypatch.setattr(server.edge.fetch.fetches, "small_replies", SmallReplies(0))
     for name in "ab":
         work.commit(name, {name: os.urandom(size)})
         work.git("push", server.url(path), "main")
-    others = server.edge.fetch_cache.paths()
+    others = server.edge.replica.fetch_cache.paths()
     clone(server.url(path), tmp_path / "first")
-    (answer,) = server.edge.fetch_cache.paths() - others
+    (answer,) = server.edge.replica.fetch_cache.paths() - others
     flip(answer)
 
     if size > 1000:
         assert try_clone(server.url(path), tmp_path).returncode
         server.settle_requests()
-        server.do(server.edge.reads.used_files.step())
+        server.do(server.edge.replica.reads.used_files.step())
     clone(server.url(path), tmp_path / "second")
 
 
 @pytest.mark.parametrize("files", [1, 300], ids=["checked before", "checked later"])
 def test_a_sent_pack_is_reported_and_its_answers_expire(server, work, path, tmp_path, files):
-    layout = server.edge.states.layout(1)
+    layout = server.edge.replica.states.layout(1)
     others = set(layout.repositories.rglob("*.pack"))
     work.commit("first", {f"{n}": os.urandom(200_000 // files) for n in range(files)})
     work.git("push", server.url(path), "main")
@@ -61,7 +61,7 @@ def test_a_sent_pack_is_reported_and_its_answers_expire(server, work, path, tmp_
         assert "this one will fetch a good copy" in failed.stderr
     else:
         server.settle_requests()
-        server.do(server.edge.reads.used_files.step())
+        server.do(server.edge.replica.reads.used_files.step())
     assert take_unreadable(layout) == {bytes.fromhex(pack.stem[5:])}
 
     flip(pack)

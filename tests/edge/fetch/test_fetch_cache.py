@@ -362,13 +362,13 @@ def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
 def counted(server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The worker jobs that fetches started."""
     jobs: list[str] = []
-    inner = server.edge.workers.run
+    inner = server.edge.pools.workers.run
 
     async def counting(job: Job[Any], *arguments: Any) -> Any:
         jobs.append(job.name)
         return await inner(job, *arguments)
 
-    monkeypatch.setattr(server.edge.workers, "run", counting)
+    monkeypatch.setattr(server.edge.pools.workers, "run", counting)
     return jobs
 
 
@@ -428,11 +428,11 @@ def test_an_answer_whose_file_is_gone_is_made_again(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(server.edge.fetches, "small_replies", SmallReplies(0))
+    monkeypatch.setattr(server.edge.fetch.fetches, "small_replies", SmallReplies(0))
     work.commit("first")
     work.git("push", server.url(path), "main")
     clone(server.url(path), tmp_path / "one")
-    for kept in server.edge.fetch_cache.paths():
+    for kept in server.edge.replica.fetch_cache.paths():
         kept.unlink()
     clone(server.url(path), tmp_path / "two")
     assert counted.count("build_pack") == 2
@@ -449,7 +449,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
 ) -> None:
     work.commit("first")
     work.git("push", server.url(path), "main")
-    inner = server.edge.workers.run
+    inner = server.edge.pools.workers.run
     failed: list[str] = []
 
     async def replaced(job: Job[Any], *arguments: Any) -> Any:
@@ -465,7 +465,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
             raise DamagedPack("pack file 'pack-1.pack' is not on this node")
         return None
 
-    monkeypatch.setattr(server.edge.workers, "run", replaced)
+    monkeypatch.setattr(server.edge.pools.workers, "run", replaced)
     monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.negotiate_at_once", at_once)
     target = clone(server.url(path), tmp_path / "clone")
     assert failed
@@ -481,7 +481,7 @@ def test_the_same_request_needs_no_work_and_no_file(
     answer = request(server, *ask).body
     assert request(server, *ask).body == answer
     counted.clear()
-    for kept in server.edge.fetch_cache.paths():
+    for kept in server.edge.replica.fetch_cache.paths():
         kept.unlink(missing_ok=True)
     assert request(server, *ask).body == answer
     assert not counted
@@ -495,7 +495,7 @@ def test_without_a_cache_nothing_is_kept(work: WorkTree, tmp_path: Path) -> None
         clone(server.url("team/app"), tmp_path / "clone")
         server.settle()
         assert list((tmp_path / "node" / "data" / "tmp").iterdir()) == []
-        assert server.edge.fetch_cache.bytes_held == 0
+        assert server.edge.replica.fetch_cache.bytes_held == 0
 
 
 def test_a_fetch_of_one_commit_needs_no_worker(
@@ -509,7 +509,7 @@ def test_a_fetch_of_one_commit_needs_no_worker(
     git("fetch", "--quiet", cwd=targets[0])  # opens what the next one needs
     server.settle()
     counted.clear()
-    server.edge.fetches.small_replies = SmallReplies(0)
+    server.edge.fetch.fetches.small_replies = SmallReplies(0)
     git("fetch", "--quiet", cwd=targets[1])
     assert counted == []
     for target in targets:

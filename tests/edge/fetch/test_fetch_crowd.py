@@ -26,7 +26,7 @@ def test_a_hundred_identical_clones_at_once_are_built_once(
     head = work.commit("first", {"noise": random.Random(1).randbytes(300_000)})
     work.git("push", "--quiet", server.url(path), "main")
     server.settle()
-    run = server.edge.workers.run
+    run = server.edge.pools.workers.run
     jobs: list[str] = []
     all_are_here = asyncio.Event()
 
@@ -35,10 +35,10 @@ def test_a_hundred_identical_clones_at_once_are_built_once(
         await all_are_here.wait()
         return await run(job, *arguments)
 
-    monkeypatch.setattr(server.edge.workers, "run", held)
+    monkeypatch.setattr(server.edge.pools.workers, "run", held)
     body = packet(f"want {head}\n".encode()) + b"0000" + packet(b"done\n")
     ask = ("POST", f"/{path}/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
-    served = server.edge.metrics.in_flight.labels("git-upload-pack")
+    served = server.edge.base.metrics.in_flight.labels("git-upload-pack")
     with ThreadPoolExecutor(CLIENTS) as pool:
         asked = [pool.submit(request, server, *ask) for _ in range(CLIENTS)]
         eventually(lambda: served._value.get() == CLIENTS, timeout_s=15, what="all are here")
@@ -55,7 +55,7 @@ def test_different_clones_wait_for_their_turn(server, work, path, monkeypatch) -
     """Five times as many as the node has slots, and as its workers have room in their queue."""
     head = work.commit("first", {"a": "a\n"})
     work.git("push", "--quiet", server.url(path), "main")
-    slots, run = server.edge.config.workers.queue_max, server.edge.workers.run
+    slots, run = server.edge.config.workers.queue_max, server.edge.pools.workers.run
     all_are_here = asyncio.Event()
 
     async def held(*arguments: Any) -> Any:
@@ -68,11 +68,11 @@ def test_different_clones_wait_for_their_turn(server, work, path, monkeypatch) -
         headers = {"Content-Type": FETCH_TYPE}
         return request(server, "POST", f"/{path}/git-upload-pack", body, headers).body
 
-    monkeypatch.setattr(server.edge.workers, "run", held)
+    monkeypatch.setattr(server.edge.pools.workers, "run", held)
     with ThreadPoolExecutor(5 * slots) as pool:
         answers = pool.map(clone, range(5 * slots))
         try:
-            eventually(lambda: server.edge.fetch_slots.waiting == 4 * slots)
+            eventually(lambda: server.edge.pools.fetch_slots.waiting == 4 * slots)
         finally:
             server.loop.call_soon_threadsafe(all_are_here.set)
         assert all(answer.startswith(packet(b"NAK\n") + b"PACK") for answer in answers)

@@ -66,9 +66,11 @@ def test_ls_remote_shows_peeled_tags_and_head(
 def test_an_empty_repository_can_be_cloned(
     server: EdgeUnderTest, path: str, tmp_path: Path
 ) -> None:
-    origin = server.edge.origins.new("admin")
+    origin = server.edge.base.origins.new("admin")
     server.do(
-        server.edge.repositories.create(path, origin=origin, default_branch=b"refs/heads/trunk")
+        server.edge.writes.repositories.create(
+            path, origin=origin, default_branch=b"refs/heads/trunk"
+        )
     )
     target = tmp_path / "clone"
     done = git("clone", server.url(path), str(target))
@@ -158,14 +160,14 @@ def test_a_failure_while_the_pack_is_built_is_told_in_side_band_3(
 ) -> None:
     work.commit("first")
     work.git("push", server.url(path), "main")
-    run = server.edge.workers.run
+    run = server.edge.pools.workers.run
 
     async def broken(job: Job[Any], *arguments: Any) -> Any:
         if job.name == "build_pack":
             raise Unavailable("the worker process died")
         return await run(job, *arguments)
 
-    monkeypatch.setattr(server.edge.workers, "run", broken)
+    monkeypatch.setattr(server.edge.pools.workers, "run", broken)
     refused = git("clone", server.url(path), str(work.path / "clone"), check=False)
     assert refused.returncode != 0
     assert "the worker process died" in refused.stderr
@@ -185,7 +187,7 @@ def test_a_client_that_goes_away_stops_the_work_for_it(
         finally:
             cancelled.set()
 
-    monkeypatch.setattr(server.edge.workers, "run", endless)
+    monkeypatch.setattr(server.edge.pools.workers, "run", endless)
     body = v2_fetch(f"want {oid}", "done")
     host, port = server.address.split(":")
     connection = socket.create_connection((host, int(port)), timeout=PATIENCE_S)
@@ -201,29 +203,29 @@ def test_a_client_that_goes_away_stops_the_work_for_it(
 
 
 def test_repositories_are_created_listed_and_deleted(server: EdgeUnderTest, path: str) -> None:
-    repositories, edge = server.edge.repositories, server.edge
+    repositories, edge = server.edge.writes.repositories, server.edge
     names = [f"{path}/{letter}" for letter in "abcde"]
     for name in names:
-        view = server.do(repositories.create(f"/{name}.git", origin=edge.origins.new("admin")))
+        view = server.do(repositories.create(f"/{name}.git", origin=edge.base.origins.new("admin")))
         assert view.path == name
         assert view.refs == {}
-    page = edge.visible_repositories.readable_page
+    page = edge.access.visible_repositories.readable_page
     first, after = server.do(page(Identity("admin"), "", 3, path + "/"))
     rest, end = server.do(page(Identity("admin"), after, 3, path + "/"))
     assert [at.path for at, _ in first + rest] == names
     assert end == ""
-    server.do(repositories.delete(names[0], origin=edge.origins.new("admin")))
+    server.do(repositories.delete(names[0], origin=edge.base.origins.new("admin")))
     with pytest.raises(NotFound):
         server.do(repositories.get(names[0]))
     with pytest.raises(NotFound):
-        server.do(repositories.delete(names[0], origin=edge.origins.new("admin")))
+        server.do(repositories.delete(names[0], origin=edge.base.origins.new("admin")))
     assert server.do(repositories.resolve(names[0])) is None
 
 
 def test_creating_again_with_the_same_request_gives_the_same_repository(
     server: EdgeUnderTest, path: str
 ) -> None:
-    repositories, origin = server.edge.repositories, server.edge.origins.new("admin")
+    repositories, origin = server.edge.writes.repositories, server.edge.base.origins.new("admin")
     first = server.do(repositories.create(path, origin=origin))
     again = server.do(repositories.create(path, origin=origin))
     assert first.repository_id == again.repository_id
@@ -234,13 +236,18 @@ def test_a_reservation_alone_is_no_repository(
 ) -> None:
     """A crash after the first step of a creation."""
     edge = server.edge
-    reserved = server.do(edge.repositories.reservations.reserve(path, edge.origins.new("admin")))
+    reserved = server.do(
+        edge.writes.repositories.reservations.reserve(path, edge.base.origins.new("admin"))
+    )
     with pytest.raises(NotFound):
-        server.do(edge.repositories.get(path))
-    assert server.do(edge.visible_repositories.readable_page(Identity("a"), "", 1, path))[0] == []
+        server.do(edge.writes.repositories.get(path))
+    assert (
+        server.do(edge.access.visible_repositories.readable_page(Identity("a"), "", 1, path))[0]
+        == []
+    )
     work.commit("first")
     work.git("push", server.url(path), "main")
-    assert server.do(edge.repositories.get(path)).repository_id == reserved.repository_id
+    assert server.do(edge.writes.repositories.get(path)).repository_id == reserved.repository_id
 
 
 def test_views_are_shared_until_the_revision_moves(
@@ -248,11 +255,11 @@ def test_views_are_shared_until_the_revision_moves(
 ) -> None:
     work.commit("first")
     work.git("push", server.url(path), "main")
-    first = server.do(server.edge.reads.open(path))
-    assert server.do(server.edge.reads.open(path)) is first
+    first = server.do(server.edge.replica.reads.open(path))
+    assert server.do(server.edge.replica.reads.open(path)) is first
     oid = work.commit("second")
     work.git("push", server.url(path), "main")
-    second = server.do(server.edge.reads.open(path))
+    second = server.do(server.edge.replica.reads.open(path))
     assert second is not first
     assert refs_of(server.url(path))["refs/heads/main"] == oid
     assert second.refs[b"refs/heads/main"].hex() == oid
@@ -283,8 +290,8 @@ def test_a_sha256_repository_is_pushed_to_and_cloned(
     server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     server.do(
-        server.edge.repositories.create(
-            path, origin=server.edge.origins.new("admin"), object_format=ObjectFormat.SHA256
+        server.edge.writes.repositories.create(
+            path, origin=server.edge.base.origins.new("admin"), object_format=ObjectFormat.SHA256
         )
     )
     tree = tmp_path / "sha256"

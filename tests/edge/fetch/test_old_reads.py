@@ -105,7 +105,7 @@ def test_a_read_that_waits_is_served_once_the_node_may_serve_old_data(server, lo
     monkeypatch.setattr(core, "lag", core_pb2.GroupLag(repository_ids=["*"]))
     monkeypatch.setattr(core, "status", fit_at_the_second_question)
     monkeypatch.setattr("quorepo.rpc.edge.reads.stale_reads._PATIENCE_S", 0.01)
-    monkeypatch.setattr(server.edge.stale_reads, "is_learner", True)
+    monkeypatch.setattr(server.edge.replica.stale_reads, "is_learner", True)
     assert request(server, "GET", f"/{lost}/info/refs?service=git-upload-pack").headers["Age"]
 
 
@@ -116,7 +116,7 @@ def test_a_voter_that_hears_its_leader_serves_nothing_old(server, lost, monkeypa
     core, before = server.core, server.core.read_indexes
     core.has_leader = True
     monkeypatch.setattr(core, "lag", core_pb2.GroupLag(repository_ids=["*"], is_copying=True))
-    monkeypatch.setattr(server.edge.stale_reads, "_is_fit", during_an_election)
+    monkeypatch.setattr(server.edge.replica.stale_reads, "_is_fit", during_an_election)
     monkeypatch.setattr("quorepo.rpc.edge.reads.confirmations._COPYING_KNOWN_S", 0)
     with ThreadPoolExecutor() as pool:
         read = pool.submit(request, server, "GET", f"/{lost}/info/refs?service=git-upload-pack")

@@ -55,7 +55,7 @@ def test_a_node_keeps_replies_only_as_configured(
         for _ in range(2):  # the first one opens the packs
             assert b"PACK" in request(server, *ask).body
             server.settle()
-        assert bool(server.edge.small_replies.bytes_held) == bool(bytes_max)
+        assert bool(server.edge.fetch.small_replies.bytes_held) == bool(bytes_max)
 
 
 def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
@@ -72,15 +72,15 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
         want = packet(f"want {second} side-band-64k ofs-delta\n".encode()) + b"0000"
         body = want + packet(f"have {first}\n".encode()) + packet(b"done\n")
         ask = ("POST", "/team/app/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
-        kept = server.edge.small_replies
-        monkeypatch.setattr(server.edge.fetches, "small_replies", SmallReplies(0))
+        kept = server.edge.fetch.small_replies
+        monkeypatch.setattr(server.edge.fetch.fetches, "small_replies", SmallReplies(0))
         request(server, *ask)  # opens what the next one needs
         server.settle()
         whole = request(server, *ask).body
-        monkeypatch.setattr(server.edge.fetches, "small_replies", kept)
+        monkeypatch.setattr(server.edge.fetch.fetches, "small_replies", kept)
         happened: list[str] = []
         begun = asyncio.Event()
-        run_job, take_preamble = server.edge.workers.run, FetchHandler._take_preamble
+        run_job, take_preamble = server.edge.pools.workers.run, FetchHandler._take_preamble
 
         async def telling(job: Job[Any], repository: Any, timeout_s: float, notify: Notify) -> Any:
             if job.name == "build_pack":
@@ -102,7 +102,7 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
             happened.append("replaced")
             raise DamagedPack("pack file 'pack-1.pack' is not on this node")
 
-        monkeypatch.setattr(server.edge.workers, "run", telling)
+        monkeypatch.setattr(server.edge.pools.workers, "run", telling)
         monkeypatch.setattr(FetchHandler, "_take_preamble", taken)
         monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.small_pack", long_at_first)
         monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.small_reply", replaced)

@@ -91,13 +91,13 @@ def prepare(api, client, monkeypatch, request):
 
     for tick in ("_TICK_S", "_IDLE_TICK_S"):
         monkeypatch.setattr(runner, tick, 0.03)
-    jobs = [api.under_test.edge.mirror_runner.job()] if "SyncMirrors" in request.node.name else []
+    jobs = [api.under_test.edge.mirrors.runner.job()] if "SyncMirrors" in request.node.name else []
     with api.under_test.running(*jobs):
         yield prepared
 
 
 def apply(api, **kind):
-    command = api.under_test.edge.origins.new("admin").command()
+    command = api.under_test.edge.base.origins.new("admin").command()
     command.MergeFrom(log_pb2.Command(**kind))
     result = api.under_test.core.apply(0, command)
     assert not result.HasField("rejection"), result
@@ -106,7 +106,7 @@ def apply(api, **kind):
 def cluster_request(api, name, monkeypatch):
     """Gives the fake core three voters, and a node n4 to which the call can be applied."""
     core, n4 = api.under_test.core, {"node": "n4", "replica_id": "n4@1"}
-    if running := api.under_test.do(api.under_test.edge.members.desired_members()).running:
+    if running := api.under_test.do(api.under_test.edge.health.members.desired_members()).running:
         apply(
             api,
             end_membership_change={"change_id": running.change_id, "end": "MEMBERSHIP_END_DONE"},
@@ -185,7 +185,7 @@ def history_size(api):
             for table in tables & {"transactions", "access_history", "membership_changes"}
         )
 
-    return sum(reader.read(count) for reader in api.under_test.edge.states.readers.values())
+    return sum(reader.read(count) for reader in api.under_test.edge.replica.states.readers.values())
 
 
 def test_no_call_is_missing():
@@ -230,7 +230,7 @@ def test_a_call_is_retried_concurrently_after_a_rename_and_after_a_deletion(
 
 
 def fill_the_disk(api, _client, _path, patch):
-    disk = api.under_test.edge.disk
+    disk = api.under_test.edge.replica.disk
     full = os.statvfs_result((4096, 4096, 10**6, 0, 0, 10**6, 10**6, 10**6, 0, 255))
     patch.setattr(disk, "_statvfs", lambda _path: full)
     disk.drop_measurement()
@@ -305,7 +305,7 @@ def test_a_retry_changes_nothing_and_is_not_rejected_whatever_came_between(
                 change(api, client, one, patch)
             before = state()
             told = conclusions(api, call)
-        api.under_test.edge.disk.drop_measurement()
+        api.under_test.edge.replica.disk.drop_measurement()
         # Without its log a node may not be able to tell whether all steps were made.
         allowed = {"applied", "unknown"} if change is fill_the_logs_disk else {"applied"}
         assert told <= allowed, change.__name__
@@ -416,10 +416,10 @@ def test_a_retry_expires_after_log_time_was_set_back(api, client, prepare):
     for name in (name for name in CASES if not name.startswith(needs_more)):
         calls.append(prepare(name)[1])
         answer_to(api, calls[-1])
-    core, no_cut = api.under_test.core, api.under_test.edge.origins.new("admin").command()
+    core, no_cut = api.under_test.core, api.under_test.edge.base.origins.new("admin").command()
     no_cut.cut_history.SetInParent()
     core.ahead_ms = 10**10
-    for group, reader in api.under_test.edge.states.readers.items():
+    for group, reader in api.under_test.edge.replica.states.readers.items():
         while reader.read(lambda state: state.execute("SELECT 1 FROM requests").fetchall()):
             core.apply(group, no_cut)
     core.ahead_ms = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -13,13 +14,14 @@ from typing import Any
 
 import grpc
 import pytest
-from support.edge import edge_config
+from support.edge import edge_config, wired_again
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.grpc.transport.grpc_server import GrpcServer
+from quorepo.rpc.edge.wiring.edge_api import wire_api
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 
@@ -51,8 +53,9 @@ def second_node(api: Api, folder: Path) -> Iterator[Api]:
     address = edge_config(folder).listen.grpc
 
     async def start() -> GrpcServer:
-        api.under_test.edge.wire_api()  # with queues of its own
-        server = api.under_test.edge.grpc_server(address)
+        edge = api.under_test.edge
+        other = dataclasses.replace(edge, api=wired_again(wire_api, edge))  # with its own queues
+        server = other.grpc_server(address)
         await server.start()
         return server
 

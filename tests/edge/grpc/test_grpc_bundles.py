@@ -233,7 +233,7 @@ def test_a_stream_that_was_cut_makes_nothing(api: Api, history: WorkTree, path: 
 
 
 def test_a_drained_node_takes_no_bundle(api: Api, history: WorkTree, path: str) -> None:
-    slots = api.under_test.edge.push_slots
+    slots = api.under_test.edge.pools.push_slots
     api.under_test.core.draining = True
     try:
         eventually(lambda: slots.drained, timeout_s=60, what="the edge knows")
@@ -267,7 +267,7 @@ def test_who_may_not_create_is_refused(api: Api, history: WorkTree, path: str) -
         api.imports.CreateRepositoryFromBundle, messages(path, all_of(history)), token=None
     )
     assert outsider.code == "UNAUTHENTICATED"
-    metric = api.under_test.edge.metrics.imports.labels("bundle", "ok")
+    metric = api.under_test.edge.base.metrics.imports.labels("bundle", "ok")
     before = metric._value.get()
     create(api, path, all_of(history))
     assert metric._value.get() == before + 1

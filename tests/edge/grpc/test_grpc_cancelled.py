@@ -45,7 +45,7 @@ def api(tmp_path_factory: pytest.TempPathFactory, work: WorkTree) -> Iterator[Ap
 
 
 def cancelled(api: Api, name: str) -> float:
-    return float(api.under_test.edge.metrics.cancelled_calls.labels(name)._value.get())
+    return float(api.under_test.edge.base.metrics.cancelled_calls.labels(name)._value.get())
 
 
 def request_of(method: MethodDescriptor, work: WorkTree) -> Any:
@@ -88,7 +88,7 @@ def test_a_stream_whose_client_leaves_is_ended_and_leaves_nothing(
     tmp = api.under_test.edge.config.node.data_dir / "tmp"
     eventually(lambda: not list(tmp.glob("read-*")), timeout_s=60, what="no file is left")
     assert api.under_test.uploads() == []
-    assert api.under_test.edge.workers.running == 0
+    assert api.under_test.edge.pools.workers.running == 0
 
 
 async def test_a_write_that_fails_because_its_client_left_is_a_cancellation() -> None:
@@ -126,7 +126,7 @@ def test_a_fetch_of_a_pack_ends_with_its_client(api: Api, work: WorkTree) -> Non
     body = packet(b"command=fetch") + b"0001" + packet(f"want {work.head()}".encode())
     body += packet(b"done") + b"0000"
     header = transfer_pb2.TransferHeader(repository=PATH, git_protocol="version=2")
-    metrics = api.under_test.edge.metrics
+    metrics = api.under_test.edge.base.metrics
     kind = transfer_pb2.UploadPackRequest
     parts = [kind(header=header), kind(chunk=body), kind(sha256=hashlib.sha256(body).digest())]
     method = next(method for method in STREAMS if method.name == "UploadPack")

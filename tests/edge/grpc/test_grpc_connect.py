@@ -108,7 +108,10 @@ def begun(
 
 
 def running(api: Api) -> list[tuple[str, str, str]]:
-    return [(one.action, one.via, one.client) for one in api.under_test.edge.guard.contexts.copy()]
+    return [
+        (one.action, one.via, one.client)
+        for one in api.under_test.edge.access.guard.contexts.copy()
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -227,7 +230,7 @@ def test_an_outsider_is_refused_before_its_body_is_read(api: Api) -> None:
     told: list[Any] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            api.under_test.edge.refused_logins, "report", lambda *a, **_: told.append(a[:2])
+            api.under_test.edge.access.refused_logins, "report", lambda *a, **_: told.append(a[:2])
         )
         for credential in ("Bearer no", AUTHORIZATION, ""):
             headers = {"Authorization": credential, "Content-Length": str(MIB)}
@@ -401,7 +404,7 @@ def test_a_timeout_ends_a_call_and_a_cut_answer_fails_in_curl(api: Api) -> None:
 
 
 def test_a_call_holds_its_place_until_its_client_goes(api: Api, caplog: Any) -> None:
-    methods = api.under_test.edge.methods
+    methods = api.under_test.edge.api.methods
     header = json_format.MessageToDict(good_writes("a/b", "")["CommitFiles"])
     start = envelope(0, json.dumps({"header": header}).encode())
     for name, body, headers in [
@@ -430,7 +433,7 @@ def test_a_stopping_node_ends_streams_with_a_reason_and_finishes_answers(
         begun(address, "BatchGetBlobs", many, TEXT) as read,
     ):
         watching, reading = watch.getresponse(), read.getresponse()
-        under_test.loop.call_soon_threadsafe(edge.stopping.set)
+        under_test.loop.call_soon_threadsafe(edge.base.stopping.set)
         stopped = asyncio.run_coroutine_threadsafe(server.cleanup(), under_test.loop)
         try:
             assert error_of(post(api, "GetRef", MAIN)).startswith("unavailable: this node is stop")
@@ -438,12 +441,12 @@ def test_a_stopping_node_ends_streams_with_a_reason_and_finishes_answers(
             assert error_of(Answer(watching)).startswith("unavailable: this node is stopping")
         finally:
             stopped.result(PATIENCE_S)
-            edge.stopping.clear()
+            edge.base.stopping.clear()
 
 
 def test_a_caller_cannot_pose_as_another_node(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     of_cluster = AsyncMock(return_value=SERVED["GetActivity"].response())
-    monkeypatch.setattr(api.under_test.edge.activity, "of_cluster", of_cluster)
+    monkeypatch.setattr(api.under_test.edge.health.activity, "of_cluster", of_cluster)
     assert post(api, "GetActivity", {}, {"quorepo-passed-on": "1"}).status == 200
     of_cluster.assert_awaited_once_with(PLAIN["Authorization"])
 

@@ -163,7 +163,7 @@ def test_watchers_are_counted_and_logged(
     api: Api, pushed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "quorepo.rpc.edge.grpc.services.integrations.event_service")
-    metrics = api.under_test.edge.metrics
+    metrics = api.under_test.edge.base.metrics
 
     def number(name: str) -> float:
         found = metrics.registry.get_sample_value(name)

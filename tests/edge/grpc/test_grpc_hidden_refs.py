@@ -39,7 +39,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
             "reader": TokenDigest.of(READER, "read"),
             "writer": TokenDigest.of(WRITER, "write"),
         }
-        api.under_test.edge.users_file.users = FileUsers(tokens)
+        api.under_test.edge.base.users_file.users = FileUsers(tokens)
         push_history(api, WorkTree(tmp_path_factory.mktemp("hiding") / "work"), PATH)
         for name in (HIDDEN, b"refs/heads/private/one", b"refs/tags/private/v1"):
             api.call(api.refs.UpdateRefs, creation(api, name))

@@ -203,7 +203,7 @@ def test_a_node_serves_only_so_many_calls_at_a_time(tmp_path: Path) -> None:
         other, requests = add_user(api, "read"), queue.SimpleQueue[None]()
         fetch = TransferServiceStub(api.channel).UploadPack
         held = fetch(iter(requests.get, None), timeout=60, metadata=known)
-        eventually(lambda: api.under_test.edge.guard.contexts)
+        eventually(lambda: api.under_test.edge.access.guard.contexts)
         request = repository_pb2.ListRepositoriesRequest()
         with pytest.raises(grpc.RpcError) as caught:
             api.repositories.ListRepositories(request, metadata=known)

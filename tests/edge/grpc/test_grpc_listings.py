@@ -121,7 +121,9 @@ def test_refs_are_encoded_once_for_all_revisions_that_share_them(api, pushed, mo
 def test_full_pages_of_many_small_folders_need_no_worker(api, work, path):
     work.commit("first", {f"{n // 30}/{n}/file": str(n) for n in range(800)})
     work.git("push", "--quiet", api.under_test.url(path), "main")
-    jobs = [api.under_test.edge.metrics.queries.labels(it, "worker") for it in ("tree", "blobs")]
+    jobs = [
+        api.under_test.edge.base.metrics.queries.labels(it, "worker") for it in ("tree", "blobs")
+    ]
     before = [count._value.get() for count in jobs]
 
     fields = {"repository": path, "commit": b"main", "page_size": 1000}

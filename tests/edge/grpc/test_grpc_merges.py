@@ -189,7 +189,7 @@ def test_a_check_needs_no_place_among_the_pushes(api: Api, path: str, work: Work
     publish(api, work, path)
     with ThreadPoolExecutor(1) as threads, api.under_test.push_slots_held():
         merged = threads.submit(api.call, api.operations.Merge, merge(path))
-        eventually(lambda: api.under_test.edge.push_slots.waiting, what="the merge waits")
+        eventually(lambda: api.under_test.edge.pools.push_slots.waiting, what="the merge waits")
         check = PB.MergeCheckRequest(repository=path, target=b"one", source=b"two")
         assert api.call(api.operations.MergeCheck, check).clean
     assert merged.result().outcome == PB.MergeResponse.OUTCOME_COMMIT

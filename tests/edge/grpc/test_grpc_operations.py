@@ -317,7 +317,7 @@ def test_expected_value_that_is_not_there_changes_nothing(
 def test_wrong_action_is_named_and_leaves_nothing(
     api: Api, pushed: str, work: WorkTree, wrong: Any, code: str
 ) -> None:
-    before = api.under_test.edge.states.layout(1).quarantine
+    before = api.under_test.edge.replica.states.layout(1).quarantine
     error = refused(api, header(pushed), wrong)
     assert error.code == code, error.text
     assert refs_of(api.under_test.url(pushed))["refs/heads/main"] == work.head()
@@ -411,7 +411,7 @@ def test_each_call_is_counted_by_its_outcome_and_logged(
 
     def count(operation: str, outcome: str) -> float:
         labels = {"operation": operation, "outcome": outcome}
-        registry = api.under_test.edge.metrics.registry
+        registry = api.under_test.edge.base.metrics.registry
         return registry.get_sample_value("quorepo_operations_total", labels) or 0
 
     before = {kind: count("CommitFiles", kind) for kind in ("ok", "refused", "unknown")}
@@ -435,7 +435,7 @@ def test_each_call_is_counted_by_its_outcome_and_logged(
 def test_a_drained_node_takes_no_write_and_answers_reads(
     api: Api, pushed: str, work: WorkTree
 ) -> None:
-    slots = api.under_test.edge.push_slots
+    slots = api.under_test.edge.pools.push_slots
     api.under_test.core.draining = True
     try:
         eventually(lambda: slots.drained, timeout_s=60, what="the edge knows")

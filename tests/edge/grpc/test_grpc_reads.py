@@ -505,13 +505,13 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
         monkeypatch.setattr(question, "starts_in", "worker")
     monkeypatch.setattr("quorepo.rpc.edge.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
-    run = api.under_test.edge.workers.run
+    run = api.under_test.edge.pools.workers.run
 
     async def counted(job: Job[Any], *arguments: Any) -> dict[str, Any]:
         asked.append(job.name)
         return await run(job, *arguments)
 
-    monkeypatch.setattr(api.under_test.edge.workers, "run", counted)
+    monkeypatch.setattr(api.under_test.edge.pools.workers, "run", counted)
     test_logs_counts_and_ancestry(api, work)
     test_trees_recursive_and_with_last_commits(api, work)
     test_blobs_are_listed_with_sizes_and_pointers(api, work)
@@ -519,7 +519,7 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     test_blame_is_gits(api, work)
     test_refs_are_listed_by_what_they_point_to_contain_and_when(api, work)
     assert {"history_answer", "history_stream"} == set(asked)
-    counted_blames = api.under_test.edge.metrics.queries.labels("blame", "worker")
+    counted_blames = api.under_test.edge.base.metrics.queries.labels("blame", "worker")
     assert counted_blames._value.get() >= 1
     tmp = api.under_test.edge.config.node.data_dir / "tmp"
     assert list(tmp.glob("read-*")) == []
@@ -569,7 +569,7 @@ def test_what_is_small_is_answered_at_once_and_still_new(
     with serving_api(tmp_path / "data") as api:
         url = api.under_test.url(PATH)
         work.git("push", WITHOUT_FILES, "--quiet", url, "main~1:refs/heads/main")
-        reads = api.under_test.edge.reads
+        reads = api.under_test.edge.replica.reads
         in_threads: list[object] = []
         in_thread = reads.states.in_thread
 

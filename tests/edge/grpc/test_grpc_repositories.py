@@ -74,7 +74,7 @@ def test_a_repeated_deletion_spares_the_successor(api: Api, path: str) -> None:
 
 def test_a_deletion_spares_a_successor_that_it_has_not_checked(api, client, path, monkeypatch):
     """Rights and rules were checked for the first repository, and the answer would name it."""
-    first, repositories = create(api, path), api.under_test.edge.repositories
+    first, repositories = create(api, path), api.under_test.edge.writes.repositories
     delete = repositories.delete
 
     async def overtaken(*arguments, **options):

@@ -124,7 +124,7 @@ def test_fork_shares_its_packs_until_it_diverges(api: Api, pushed: str, work: Wo
     assert api.call(api.repositories.ForkRepository, request) == fork
     url = api.under_test.url(fork.path)
     assert refs_of(url) == refs_of(api.under_test.url(pushed))
-    layout = api.under_test.edge.states.layout(1)
+    layout = api.under_test.edge.replica.states.layout(1)
     folder = layout.repository(fork.repository_id) / "objects" / "pack"
     packs = sorted(folder.glob("*.pack"))
     assert packs

@@ -46,7 +46,7 @@ def test_an_expression_with_many_ways_to_match_takes_no_time(api: Api) -> None:
 
 def test_what_needs_more_than_its_budget_ends_alone(api: Api) -> None:
     """Its worker goes on: only the search is broken off."""
-    workers = {worker.process.pid for worker in api.under_test.edge.workers._idle}
+    workers = {worker.process.pid for worker in api.under_test.edge.pools.workers._idle}
     with pytest.raises(Refused) as caught:
         search(api, b"(x+x+)+(?=y)", regular_expression=True)
     assert caught.value.code == "RESOURCE_EXHAUSTED"
@@ -55,7 +55,7 @@ def test_what_needs_more_than_its_budget_ends_alone(api: Api) -> None:
     assert "lookaround" in caught.value.info.metadata["next_step"]
     for _ in range(3):
         assert search(api, b"plain") == [(b"b", 1)]
-    assert {worker.process.pid for worker in api.under_test.edge.workers._idle} == workers
+    assert {worker.process.pid for worker in api.under_test.edge.pools.workers._idle} == workers
 
 
 def test_others_search_while_one_expression_takes_for_ever(tmp_path: Path) -> None:
@@ -67,9 +67,11 @@ def test_others_search_while_one_expression_takes_for_ever(tmp_path: Path) -> No
         )
         metadata = (("authorization", f"Bearer {TOKEN}"),)
         slow = api.commits.SearchContent.future(request, metadata=metadata)
-        eventually(lambda: api.under_test.edge.workers.running == 1, what="it is searched")
+        eventually(lambda: api.under_test.edge.pools.workers.running == 1, what="it is searched")
         for _ in range(2):
             assert search(api, b"plain") == [(b"b", 1)]
         assert not slow.done()
         slow.cancel()
-        eventually(lambda: api.under_test.edge.workers.running == 0, what="its worker is ended")
+        eventually(
+            lambda: api.under_test.edge.pools.workers.running == 0, what="its worker is ended"
+        )

@@ -228,6 +228,6 @@ def test_the_client_gets_the_cause_of_a_load(tiered, admin, app, monkeypatch, fa
 
 def test_the_cluster_page_shows_the_tier_and_calls_the_disk_a_cache(tiered, api):
     for edge, has_tier in ((tiered.under_test, True), (api.under_test, False)):
-        edge.do(edge.edge.health_watch.check())
+        edge.do(edge.edge.health.health_watch.check())
         text = Browser(edge.address).sign_in(TOKEN).get("/-/cluster").text
         assert ("Backlog" in text, "Disk (cache)" in text) == (has_tier, has_tier)

@@ -40,7 +40,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
             "admin": TOKEN,
             "reader": TokenDigest.of(READER, "read"),
         }
-        api.under_test.edge.users_file.users = FileUsers(tokens)
+        api.under_test.edge.base.users_file.users = FileUsers(tokens)
         yield api
 
 
@@ -179,7 +179,7 @@ def test_a_drained_node_refuses_pushes_and_serves_fetches(
     work.git("push", "--quiet", api.under_test.url(path), "main")
     api.under_test.core.draining = True
     try:
-        slots = api.under_test.edge.push_slots
+        slots = api.under_test.edge.pools.push_slots
         eventually(lambda: slots.drained, timeout_s=60, what="the edge knows")
         refused = report(push(api, path, commands(CREATE) + pack(blob_entry(BLOB))))
         assert "drained" in refused[1]
@@ -441,7 +441,7 @@ def test_a_push_that_is_being_served_is_answered_before_the_server_ends(tmp_path
             body = commands(CREATE) + pack(blob_entry(BLOB))
             pushing = threads.submit(push, one, "team/app", body)
             eventually(under_test.core.holding.is_set, timeout_s=60, what="it is proposed")
-            under_test.edge.stopping.set()
+            under_test.edge.base.stopping.set()
             stopping = threads.submit(under_test.do, server.stop(0.1))
             with pytest.raises(Refused, match="stopping"):
                 fetch(one, header("team/app", advertise=True))
@@ -475,7 +475,7 @@ def test_a_client_that_never_reads_holds_bounded_memory(
     work.commit("large", {"large.bin": random_bytes(32 * 1024 * 1024)})
     oid = work.head()
     work.git("push", "--quiet", api.under_test.url(path), "main")
-    sent = api.under_test.edge.metrics.bytes_sent.labels("git-upload-pack")
+    sent = api.under_test.edge.base.metrics.bytes_sent.labels("git-upload-pack")
     before = sent._value.get()
     request = f"0011command=fetch00010032want {oid}\n0009done\n0000".encode()
     kind = transfer_pb2.UploadPackRequest
@@ -487,7 +487,7 @@ def test_a_client_that_never_reads_holds_bounded_memory(
             metadata=AUTHORIZATION,
         )
         next(call)
-        in_flight = api.under_test.edge.metrics.in_flight.labels("git-upload-pack")
+        in_flight = api.under_test.edge.base.metrics.in_flight.labels("git-upload-pack")
         eventually(lambda: in_flight._value.get() == 0, timeout_s=60, what="the stream has ended")
         assert sent._value.get() - before < 16 * 1024 * 1024
         call.cancel()

@@ -39,7 +39,9 @@ def api(tmp_path_factory):
         patch.setenv(fronts.VARIABLE, "1")
         with serving_api(folder / "data", api={"over_http": True}) as api:
             push_history(api, WorkTree(folder / "work"), "a/b")
-            api.under_test.edge.views.open = None  # so that a read which the edge serves fails
+            api.under_test.edge.content.views.open = (
+                None  # so that a read which the edge serves fails
+            )
             yield api
 
 
@@ -113,7 +115,7 @@ def test_a_worker_that_finishes_just_before_the_cancel_leaves_no_file(api, monke
     frames = []
     send = Link.send
     monkeypatch.setattr(Link, "send", late)
-    monkeypatch.setattr(api.under_test.edge.queries, "run", run)
+    monkeypatch.setattr(api.under_test.edge.pools.queries, "run", run)
     call = api.repositories.CreateBundle(repository_pb2.CreateBundleRequest(path="a/b"), **OPTIONS)
     assert started.wait(PATIENCE_S)
     call.cancel()

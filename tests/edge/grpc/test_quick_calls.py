@@ -41,7 +41,7 @@ def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
     with (
         serving_api(folder, push=push, imports=local, callbacks=local) as api,
-        api.under_test.running(api.under_test.edge.mirror_runner.job()),
+        api.under_test.running(api.under_test.edge.mirrors.runner.job()),
     ):
         yield api
 

@@ -103,7 +103,7 @@ def usage(api, path):
     """Of one repository, whether or not it is among the busiest."""
 
     async def sums():
-        return api.under_test.edge.guard.usage_by_repository.sums()
+        return api.under_test.edge.access.guard.usage_by_repository.sums()
 
     return api.under_test.do(sums())[path]
 
@@ -171,7 +171,7 @@ def test_a_push_that_waits_for_a_slot_is_told_of_its_cancel(api, client, work, p
     work.commit("first")
     with api.under_test.push_slots_held():
         push = start_git("http", "push", "URL", "main")
-        eventually(lambda: api.under_test.edge.push_slots.waiting)
+        eventually(lambda: api.under_test.edge.pools.push_slots.waiting)
         assert client.observation.cancel(running(client, path).id).cancelled
         assert TOLD in push.result().stderr
     assert not exists(api, path)
@@ -183,7 +183,7 @@ def test_git_is_told_of_a_cancel_while_it_waits_for_the_leader(
 ):
     create(api, path)
     work.commit("first")
-    reads, reached = api.under_test.edge.reads, threading.Event()
+    reads, reached = api.under_test.edge.replica.reads, threading.Event()
     confirm = reads.states.confirmations.ask
 
     async def no_leader_for_a_post(*arguments, **named):
@@ -290,7 +290,7 @@ def test_a_stream_is_listed_and_cancelled(api, client, path):
 
 def test_a_stream_that_is_cancelled_during_its_first_message_ends(api, path, monkeypatch):
     create(api, path)
-    activity = api.under_test.edge.activity
+    activity = api.under_test.edge.health.activity
 
     def cancel_soon(_size):
         asyncio.get_running_loop().call_soon(
@@ -384,8 +384,8 @@ def test_the_ticket_of_a_page_opens_the_list_and_no_other_call(api):
     edge, stub = api.under_test.edge, observation_pb2_grpc.ObservationServiceStub(api.channel)
 
     def as_visitor(token):
-        identity = api.under_test.do(edge.logins.by_header(f"Bearer {token}"))
-        ticket = api.under_test.do(edge.cookies.ticket(identity))
+        identity = api.under_test.do(edge.access.logins.by_header(f"Bearer {token}"))
+        ticket = api.under_test.do(edge.access.cookies.ticket(identity))
         return (("authorization", SIGN_IN_SCHEME + ticket),)
 
     admin, reader = as_visitor(TOKEN), as_visitor(add_user(api, "read").token)
@@ -434,7 +434,7 @@ def test_a_node_of_an_older_release_is_named_as_such(api, client):
         address = f"127.0.0.1:{older.add_insecure_port('127.0.0.1:0')}"
         older.start()
         try:
-            command = api.under_test.edge.origins.new("admin").command()
+            command = api.under_test.edge.base.origins.new("admin").command()
             row = log_pb2.RegisterNode(name="n2", replica_id="r2", grpc_address=address)
             command.register_node.CopyFrom(row)
             api.under_test.core.apply(0, command)

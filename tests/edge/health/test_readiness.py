@@ -72,11 +72,11 @@ def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(ser
     with monkeypatch.context() as patch:
         patch.setattr(server.core, "read_index", fail)
         assert [ready(server)[0] for _ in range(2)] == [503, 503]
-        assert server.do(server.edge.readiness.check())
+        assert server.do(server.edge.health.readiness.check())
         assert reported() == "too late"
 
-    server.do(server.edge.readiness.job().step())
-    server.do(server.edge.readiness.check())
+    server.do(server.edge.health.readiness.job().step())
+    server.do(server.edge.health.readiness.check())
     assert reported() == ""
     assert ready(server)[0] == 200
 
@@ -84,7 +84,7 @@ def test_failing_reads_are_reported_to_health_and_leave_the_grpc_check_alone(ser
 def test_a_slow_node_stays_in_the_balancer_only_while_it_serves_and_none_is_better(
     server, monkeypatch
 ):
-    readiness, name = server.edge.readiness, server.edge.config.node.name
+    readiness, name = server.edge.health.readiness, server.edge.config.node.name
     read_index, note_services = server.core.read_index, readiness.note_services
     needs_s = 3
 
@@ -109,7 +109,7 @@ def test_a_slow_node_stays_in_the_balancer_only_while_it_serves_and_none_is_bett
         assert probes() == [200, 503, 503]
 
         with monkeypatch.context() as just_started:
-            just_started.setattr(server.edge.node_reports, "has_served", False)
+            just_started.setattr(server.edge.health.node_reports, "has_served", False)
             just_started.setattr(readiness, "_caught_up", False)
             assert probes() == [503, 503, 503]
 
@@ -142,7 +142,7 @@ def test_no_other_node_is_asked(server, monkeypatch):
 def test_a_drained_node_leaves_the_balancer_unless_it_knows_that_it_is_the_last(
     server, monkeypatch
 ):
-    readiness, name = server.edge.readiness, server.edge.config.node.name
+    readiness, name = server.edge.health.readiness, server.edge.config.node.name
     note_services = readiness.note_services
     serving, starting = Service(name, True, True), Service(name, False, False)
     drained = Service(name, True, False, "it is drained")
@@ -163,7 +163,7 @@ def test_a_drained_node_leaves_the_balancer_unless_it_knows_that_it_is_the_last(
 
 
 def test_every_kind_of_problem_has_a_metric_before_it_occurs(server):
-    server.do(server.edge.health_watch.check())
+    server.do(server.edge.health.health_watch.check())
 
-    value = server.edge.metrics.registry.get_sample_value
+    value = server.edge.base.metrics.registry.get_sample_value
     assert [kind for kind in Kind if value("quorepo_health_problems", {"kind": kind}) is None] == []

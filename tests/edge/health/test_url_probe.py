@@ -165,9 +165,9 @@ def test_health_and_the_metric_report_it_while_the_node_stays_ready(proxy, tmp_p
         for status in (200, 502, 502, 502):
             proxy.status = status
             node.do(job.step())
-        assert node.do(node.edge.readiness.check())
-        node.do(node.edge.health_watch.check())
-        assert b'quorepo_health_problems{kind="url_down"} 1.0' in node.edge.metrics.text()
+        assert node.do(node.edge.health.readiness.check())
+        node.do(node.edge.health.health_watch.check())
+        assert b'quorepo_health_problems{kind="url_down"} 1.0' in node.edge.base.metrics.text()
         assert request(node, "GET", "/readyz", authorized=False).status == 200
 
 

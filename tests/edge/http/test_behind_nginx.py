@@ -143,7 +143,7 @@ def test_a_running_download_is_listed_and_ends_with_the_grant(api, client, nginx
 
 
 def test_a_clone_is_counted_and_audited_with_its_clients_address(api, client, nginx, head):
-    user, metrics = add_user(api, "read", PATH), api.under_test.edge.metrics
+    user, metrics = add_user(api, "read", PATH), api.under_test.edge.base.metrics
 
     def counted():
         api.under_test.settle()

@@ -110,7 +110,9 @@ def test_git_lfs_is_told_what_is_not_served(server: EdgeUnderTest, path: str) ->
 def test_git_sees_the_status_when_it_announces_too_much(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
-    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origins.new("admin")))
+    strict.do(
+        strict.edge.writes.repositories.create(path, origin=strict.edge.base.origins.new("admin"))
+    )
     work.commit("large", {"noise.bin": random.Random(5).randbytes(20_000_000)})
     refused = work.git(
         "-c", "http.postBuffer=100000000", "push", strict.url(path), "main", check=False
@@ -123,7 +125,9 @@ def test_git_sees_the_status_when_it_announces_too_much(
 def test_git_is_told_the_limit_when_it_sends_in_chunks(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
-    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origins.new("admin")))
+    strict.do(
+        strict.edge.writes.repositories.create(path, origin=strict.edge.base.origins.new("admin"))
+    )
     work.commit("large", {"noise.bin": random.Random(6).randbytes(2_000_000)})
     refused = work.git("push", strict.url(path), "main", check=False)
     assert "unpack failed: pack exceeds limits.push_bytes_max" in refused.stderr
@@ -197,7 +201,7 @@ def test_a_git_that_is_killed_stops_the_work_for_it(
         finally:
             cancelled.set()
 
-    monkeypatch.setattr(server.edge.workers, "run", endless)
+    monkeypatch.setattr(server.edge.pools.workers, "run", endless)
     client = subprocess.Popen(
         ["git", "clone", "--quiet", server.url(path), str(work.path / "clone")],
         env=ENVIRONMENT, stderr=subprocess.DEVNULL, start_new_session=True,

@@ -73,7 +73,7 @@ def test_a_pack_follows_keepalives(url, work, lag, tmp_path, server, monkeypatch
     work.commit("large", {"noise": os.urandom(2_000_000)})
     work.git("push", url, "main")
     # With fresh rights, the request for the pack is the first that waits.
-    monkeypatch.setattr(server.edge.states.confirmations, "fresh_until", math.inf)
+    monkeypatch.setattr(server.edge.replica.states.confirmations, "fresh_until", math.inf)
     lag(0.2)
     fetch = "fetch", "--no-tags", url, work.head()
     trace = {"GIT_TRACE_CURL": "1", "GIT_TRACE_CURL_NO_DATA": "1"}
@@ -142,7 +142,7 @@ class TestGitLfs:
         assert Lfs(server.address, path).download(b"content") == b"content"
 
     def test_a_batch_outlasts_an_outage_after_keepalives(self, server, tree, path, monkeypatch):
-        confirm, errors = server.edge.states.confirm, [Unavailable("the link broke")] * 2
+        confirm, errors = server.edge.replica.states.confirm, [Unavailable("the link broke")] * 2
 
         async def after_outage(*arguments):
             if errors:
@@ -150,7 +150,7 @@ class TestGitLfs:
                 raise errors.pop()
             await confirm(*arguments)
 
-        monkeypatch.setattr(server.edge.states, "confirm", after_outage)
+        monkeypatch.setattr(server.edge.replica.states, "confirm", after_outage)
         tree.git("-c", "lfs.locksverify=false", "lfs", "push", "origin", "main")
         assert not errors
         assert Lfs(server.address, path).download(b"content") == b"content"

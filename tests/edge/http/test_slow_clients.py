@@ -83,7 +83,7 @@ def test_a_client_that_reads_nothing_loses_its_connection_and_its_answer(
     with edge_of_one_place(tmp_path, request_idle_s=0.5, fetch_cache_bytes_max=0) as server:
         oid = work.commit("large", {"noise": random.Random(1).randbytes(12 * MIB)})
         work.git("push", "--quiet", server.url("r"), "main")
-        given_up = server.edge.metrics.fetches.labels("clone", "cancelled")._value
+        given_up = server.edge.base.metrics.fetches.labels("clone", "cancelled")._value
         body = clone_request(oid)
         with posting(server, "git-upload-pack", FETCH_TYPE, len(body), body):
             eventually(given_up.get, timeout_s=20, what="the client is given up")
@@ -101,7 +101,7 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 def full(stored: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is free on the disk of this edge, and it keeps a MiB in reserve."""
     disk = full_disk(stored.edge.config.node.data_dir)
-    monkeypatch.setattr(stored.edge.disk, "__dict__", vars(disk))
+    monkeypatch.setattr(stored.edge.replica.disk, "__dict__", vars(disk))
 
 
 def full_disk(path: Path) -> DiskReserve:
@@ -117,7 +117,7 @@ def test_answers_in_files_leave_the_reserve_and_other_reads_go_on(
     kept = ask(stored, path, oid, "filter blob:limit=9m")
     assert len(kept.bands()[1]) > 3 * MIB
     request.getfixturevalue("full")
-    stored.edge.fetches.small_replies = SmallReplies(0)
+    stored.edge.fetch.fetches.small_replies = SmallReplies(0)
     again = ask(stored, path, oid, "filter blob:limit=9m")
     assert again.without_progress() == kept.without_progress(), "it is there already"
     refused = ask(stored, path, oid).bands()
@@ -161,13 +161,13 @@ def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
                 while not ended.wait(0.05):
                     connection.sendall(b"x")
 
-            eventually(lambda: server.edge.push_slots.running, what="it has the only place")
+            eventually(lambda: server.edge.pools.push_slots.running, what="it has the only place")
             thread = threading.Thread(target=trickle)
             thread.start()
             try:
                 # This push waits longer than request_idle_s, and is not taken for a slow one.
                 work.git("push", server.url("other"), "main")
-                assert b'seconds_count{phase="wait"} 1.0' in server.edge.metrics.text()
+                assert b'seconds_count{phase="wait"} 1.0' in server.edge.base.metrics.text()
             finally:
                 ended.set()
                 thread.join()

@@ -117,7 +117,8 @@ def test_only_a_wrong_credential_counts_as_an_error(server, path, tail) -> None:
     def counted() -> float:
         labels = {"reason": "UNAUTHENTICATED"}
         return (
-            server.edge.metrics.registry.get_sample_value("quorepo_edge_errors_total", labels) or 0
+            server.edge.base.metrics.registry.get_sample_value("quorepo_edge_errors_total", labels)
+            or 0
         )
 
     before = counted()

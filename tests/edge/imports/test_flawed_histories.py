@@ -22,8 +22,8 @@ def client(api):
 def allow(api):
     """Allows the flaw at one path, and nowhere else."""
     edge = api.under_test.edge
-    yield lambda path: edge.fsck.take(GitSection(fsck={path: {"hasDotgit": "warn"}}))
-    edge.fsck.take(edge.config.git)
+    yield lambda path: edge.checks.fsck.take(GitSection(fsck={path: {"hasDotgit": "warn"}}))
+    edge.checks.fsck.take(edge.config.git)
 
 
 @pytest.fixture

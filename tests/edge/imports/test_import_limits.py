@@ -64,7 +64,7 @@ def test_more_imports_at_a_time_than_the_limit(api: Api, path: str, source: Back
 
 
 def test_a_node_that_is_drained_begins_no_import(api: Api, path: str, source: Backend) -> None:
-    slots = api.under_test.edge.push_slots
+    slots = api.under_test.edge.pools.push_slots
     api.under_test.core.draining = True
     try:
         eventually(lambda: slots.drained, timeout_s=60, what="the edge knows")

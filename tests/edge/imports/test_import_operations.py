@@ -42,7 +42,7 @@ def other_node(folder: Path, address: str) -> Iterator[Api]:
     """A node n2 to which n1 is registered at `address`; their logs are not one."""
     data_dir = folder / "data"
     with serving_api(data_dir, node={"name": "n2", "data_dir": data_dir}) as other:
-        command = other.under_test.edge.origins.new("admin").command()
+        command = other.under_test.edge.base.origins.new("admin").command()
         row = log_pb2.RegisterNode(name="n1", replica_id="r1", grpc_address=address)
         command.register_node.CopyFrom(row)
         other.under_test.core.apply(0, command)
@@ -100,7 +100,7 @@ def test_a_question_that_was_passed_on_is_not_passed_on_again(tmp_path: Path) ->
         row = log_pb2.RegisterNode(
             name="n1", replica_id="r1", grpc_address=n2.under_test.edge.config.listen.grpc
         )
-        command = n2.under_test.edge.origins.new("admin").command()
+        command = n2.under_test.edge.base.origins.new("admin").command()
         command.register_node.CopyFrom(row)
         n2.under_test.core.apply(0, command)
         assert n2.refused(n2.imports.GetOperation, request).code == "NOT_FOUND"

@@ -143,9 +143,9 @@ def test_a_failure_that_nobody_foresaw_ends_the_import_and_is_counted(
     api: Api, path: str, source: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     edge = api.under_test.edge
-    errors = edge.metrics.errors.labels(QuorepoError.reason)
+    errors = edge.base.metrics.errors.labels(QuorepoError.reason)
     before = errors._value.get()
-    monkeypatch.setattr(edge.workers, "run", lambda *_: 1 / 0)
+    monkeypatch.setattr(edge.pools.workers, "run", lambda *_: 1 / 0)
     operation = end_of(api, begin(api, path, source.url("app.git")))
     assert operation.state == STATES.STATE_FAILED
     assert "internal error" in operation.error_message
@@ -178,7 +178,7 @@ def test_the_source_sends_deltas_in_their_short_form(api, work, path, tmp_path):
     with backend(tmp_path / "served") as source:
         imported(api, path, source.url("app.git"))
     made = api.under_test.core.commands[-1].transaction
-    layout = api.under_test.edge.states.layout(1)
+    layout = api.under_test.edge.replica.states.layout(1)
     pack, _index = layout.pack_paths(made.repository_id, made.packs_added[0].digest)
     with PackData(pack, object_format=SHA1) as data:
         assert OFS_DELTA in {one.pack_type_num for one in data.iter_unpacked()}

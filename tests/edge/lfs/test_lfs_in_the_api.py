@@ -156,7 +156,7 @@ def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path)
 
 def test_a_damaged_file_is_not_passed_off_as_whole(api, client, store, path):
     store({"a.bin": pointer(b"right")}, b"right")
-    layout = api.under_test.edge.states.layout(1)
+    layout = api.under_test.edge.replica.states.layout(1)
     layout.lfs_path(oid(b"right")).write_bytes(b"wrong")
     with pytest.raises(errors.ApiError, match="lost or damaged"):
         client.blobs.file(path, "a.bin", lfs=True)

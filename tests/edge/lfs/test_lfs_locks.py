@@ -133,7 +133,7 @@ def test_locks_follow_their_repository_and_outlive_their_owner(api, client, path
     assert [lock.path for lock in client.lfs.locks(moved)] == ["b"]
     access.delete(api, moved)
     client.repositories.purge(repository_id)
-    state = api.under_test.edge.states.reader(1)
+    state = api.under_test.edge.replica.states.reader(1)
     assert state.read(lambda connection: locks_from(connection, repository_id)) == []
 
 

@@ -31,7 +31,7 @@ _HOUR_S = 3600
 def api(tmp_path_factory):
     with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
         yield api
-        assert api.under_test.edge.pack_switch.running == []
+        assert api.under_test.edge.maintenance.pack_switch.running == []
 
 
 class Repository:
@@ -59,11 +59,11 @@ class Repository:
 
     def wait_hours(self, hours):
         self.server.core.ahead_ms += hours * _HOUR_S * 1000
-        self.server.edge.clock.now_ms = lambda: _now_ms() + self.server.core.ahead_ms
+        self.server.edge.base.clock.now_ms = lambda: _now_ms() + self.server.core.ahead_ms
         Lfs(self.server.address, f"{self.path}-clock").upload(os.urandom(8))
 
     def files(self, path=None):
-        reads = self.server.edge.reads
+        reads = self.server.edge.replica.reads
         repository_id = self.server.do(reads.open(path or self.path)).repository_id
         return {
             row.oid
@@ -192,11 +192,11 @@ def test_the_commands_need_the_option_once_the_cluster_has_its_level(tmp_path, l
 def test_a_config_that_names_the_clusters_ssh_address_does_not_end_the_check(
     repository, work, monkeypatch, url
 ):
-    checker = repository.server.edge.lfs_checker
+    checker = repository.server.edge.checks.lfs_checker
     advertise = checker.advertise.model_copy(update={"ssh_address": "ssh.example.com:7422"})
     monkeypatch.setattr(checker, "advertise", advertise)
     node = SimpleNamespace(http_url="http://n2:7420")
-    monkeypatch.setattr(repository.server.edge.states.reader(0), "nodes", lambda: [node])
+    monkeypatch.setattr(repository.server.edge.replica.states.reader(0), "nodes", lambda: [node])
     work.commit("lacks", {".lfsconfig": f"[lfs]\nurl = {url}\n", "a.bin": pointer(b"a")})
     assert "LFS files are missing here: 'a.bin'" in repository.push("main")
 
@@ -221,7 +221,7 @@ def test_only_new_pointers_need_their_files(repository, work):
 
 def test_a_config_that_names_another_node_does_not_end_the_check(repository, work, monkeypatch):
     node = SimpleNamespace(http_url="http://n2:7420")
-    monkeypatch.setattr(repository.server.edge.states.reader(0), "nodes", lambda: [node])
+    monkeypatch.setattr(repository.server.edge.replica.states.reader(0), "nodes", lambda: [node])
     repository.add("main", b"here")
     config = f"[lfs]\nurl = {node.http_url}/{repository.path}.git/info/lfs\n"
     work.commit("lacks", {".lfsconfig": config, "a.bin": pointer(b"a")})
@@ -329,19 +329,19 @@ def test_a_replica_refuses_a_prune_that_drops_a_named_file(api, path, repository
     repository.add("main", b"named")
     repository.wait_hours(1)
     edge, core = api.under_test.edge, api.under_test.core
-    view = api.under_test.do(edge.reads.open(path))
-    command = edge.origins.new("wrong").command()
+    view = api.under_test.do(edge.replica.reads.open(path))
+    command = edge.base.origins.new("wrong").command()
     prune = command.prune
     prune.repository_id, prune.computed_from = view.repository_id, view.row.counter
     prune.object_format = "OBJECT_FORMAT_SHA1"
-    prune.unreachable_before_ms = edge.states.reader(1).log_time_ms()
+    prune.unreachable_before_ms = edge.replica.states.reader(1).log_time_ms()
     prune.lfs_files.append(oid(b"named"))
     with pytest.raises(NeededAgain, match=f"drops LFS file {oid(b'named').hex()}"):
         api.under_test.do(core.propose(1, command, 10))
 
 
 def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, monkeypatch):
-    monkeypatch.setattr(api.under_test.edge.pruning, "_files_max", 2)
+    monkeypatch.setattr(api.under_test.edge.maintenance.pruning, "_files_max", 2)
     repository.add("main", b"main")
     repository.add("gone", *(b"%d" % number for number in range(5)))
     repository.lfs.upload(b"never named")

@@ -93,13 +93,13 @@ def test_a_token_is_good_for_one_repository_and_operation(api, lfs, app):
 
 def test_a_token_ends_after_a_day_but_its_transfer_goes_on(api, lfs, monkeypatch):
     admin, edge = lfs(), api.under_test.edge
-    link, now_ms = admin.link("upload", NEW), edge.directory.now_ms()
+    link, now_ms = admin.link("upload", NEW), edge.replica.directory.now_ms()
     with contextlib.closing(admin.begin(link, len(NEW))) as upload:
-        eventually(edge.metrics.in_flight.labels("lfs")._value.get)
-        monkeypatch.setattr(edge.directory, "now_ms", lambda: now_ms + 23 * 3_600_000)
+        eventually(edge.base.metrics.in_flight.labels("lfs")._value.get)
+        monkeypatch.setattr(edge.replica.directory, "now_ms", lambda: now_ms + 23 * 3_600_000)
         again = admin.link("upload", NEW, headers=link["header"])
         assert again["expires_in"] <= 3600
-        monkeypatch.setattr(edge.directory, "now_ms", lambda: now_ms + 25 * 3_600_000)
+        monkeypatch.setattr(edge.replica.directory, "now_ms", lambda: now_ms + 25 * 3_600_000)
         upload.send(NEW)
         assert upload.getresponse().status == 200
     assert "expired" in message(admin.follow(again, NEW))[1]
@@ -108,7 +108,7 @@ def test_a_token_ends_after_a_day_but_its_transfer_goes_on(api, lfs, monkeypatch
 @pytest.mark.parametrize("kind", ["user", "minted", "issued", "guest", "file"])
 def test_a_token_ends_with_its_credential(api, client, lfs, app, team, kind, monkeypatch):
     user, platform = add_user(api, "read", app), Platform(api, f"{team}/")
-    users_file = api.under_test.edge.users_file
+    users_file = api.under_test.edge.base.users_file
     with serving_hook() as hook:
         hook.answer = lambda asked: {"allow": True, "user": "ann"}
         client.callbacks.set(f"{team}/", hook.url, secret=SECRET, authenticates=True, remember_s=1)
@@ -137,10 +137,8 @@ def test_running_transfers_end_with_the_grant(api, lfs, app):
         contextlib.closing(own.begin(own.link("download", large))) as download,
         contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload,
     ):
-        answer, running = (
-            download.getresponse(),
-            api.under_test.edge.metrics.in_flight.labels("lfs"),
-        )
+        answer = download.getresponse()
+        running = api.under_test.edge.base.metrics.in_flight.labels("lfs")
         eventually(lambda: running._value.get() == 2)
         revoke(api, user.user, app)
         upload.send(NEW)
@@ -154,7 +152,7 @@ def test_running_transfers_end_with_the_grant(api, lfs, app):
 def test_an_upload_does_not_follow_its_repository_out_of_the_grant(api, lfs, app, team):
     own = lfs(add_user(api, "write", f"{team}/").token)
     with contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload:
-        eventually(lambda: any(ctx.used for ctx in list(api.under_test.edge.guard.contexts)))
+        eventually(lambda: any(ctx.used for ctx in list(api.under_test.edge.access.guard.contexts)))
         rename(api, app, f"{team}-secret/app")
         upload.send(NEW)
         answer = upload.getresponse()
@@ -183,7 +181,7 @@ def test_an_upload_creates_a_repository_as_a_push_would(api, client, lfs, app, t
     status, why = message(lfs().batch("upload", NEW))
     assert (status, f"renamed to '{team}/moved'" in why) == (404, True)
     assert lfs(path=f"{team}/moved").download(FILE) == FILE
-    pushes = api.under_test.edge.pushes
+    pushes = api.under_test.edge.writes.pushes
     closed = pushes.push_config.model_copy(update={"create_on_push": False})
     monkeypatch.setattr(pushes, "push_config", closed)
     assert "quorepo repo create" in message(lfs(path=new).batch("upload", NEW))[1]
@@ -213,7 +211,7 @@ def test_only_the_rule_for_a_repository_counts_lfs_files(api, client, lfs, app, 
 
 
 def test_the_audit_and_the_metrics_count_transfers(api, client, lfs, app):
-    user, metrics = add_user(api, "read", app), api.under_test.edge.metrics
+    user, metrics = add_user(api, "read", app), api.under_test.edge.base.metrics
     counters = metrics.lfs_transfers.labels("download", "ok"), metrics.bytes_sent.labels("lfs")
     before = [counter._value.get() for counter in counters]
     lfs(user.token).download(FILE)

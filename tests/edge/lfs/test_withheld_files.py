@@ -136,7 +136,7 @@ def test_the_search_for_other_spellings_takes_many_short_jobs(api, client, path,
     reader = Lfs(api.under_test.address, path, add_user(api, "read", path).token)
 
     monkeypatch.setattr(fork_walks, "_WALK_S", 0)
-    searches = api.under_test.edge.metrics.queries.labels("pointers", "worker")._value
+    searches = api.under_test.edge.base.metrics.queries.labels("pointers", "worker")._value
     before = searches.get()
     assert reader.codes("download", ODD) == [404]
     assert searches.get() > before + 1

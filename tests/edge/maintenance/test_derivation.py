@@ -32,16 +32,16 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
         mock.patch.object(derivation, "CHANGES_OBJECTS_MIN", 1),
         mock.patch.object(push, "CHANGES_OBJECTS_MIN", 1),
         running_edge(edge_config(data)) as server,
-        server.running(server.edge.derivation.job()),
+        server.running(server.edge.maintenance.derivation.job()),
     ):
         work.git("push", "--quiet", server.url("team/app"), "HEAD:refs/heads/main")
-        done = server.edge.metrics.derivations.labels("done")
+        done = server.edge.base.metrics.derivations.labels("done")
         eventually(lambda: done._value.get() == 1, what="a table was made")
         [table] = data.glob(f"groups/1/repositories/*/objects/info/quorepo-*.{CHANGES_KIND}")
         assert table.stat().st_size
         for name in ("one", "two"):
             work.git("clone", "--quiet", server.url("team/app"), str(tmp_path / name))
-        answers = server.edge.metrics.answers
+        answers = server.edge.base.metrics.answers
         assert answers.labels("built")._value.get() == 1
         assert answers.labels("hit")._value.get() == 1
         # The same pack in another repository: every repository has files of its own.
@@ -56,12 +56,12 @@ def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, pat
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
     monkeypatch.setattr(derivation, "_BUSY_REVISIONS", 2)
     monkeypatch.setattr(derivation, "_PAUSE_S", math.inf)
-    queue, waiting = server.edge.derivation, []
+    queue, waiting = server.edge.maintenance.derivation, []
     watch, watched = queue._watch_pause, []
     monkeypatch.setattr(queue, "_watch_pause", lambda *arguments: watched.append(arguments))
 
     async def check():
-        view = await server.edge.reads.open(path)
+        view = await server.edge.replica.reads.open(path)
         queue.check(view)
         await asyncio.sleep(0)
         waiting.append(queue.waiting)
@@ -84,13 +84,13 @@ def test_forks_that_are_older_than_a_table_build_it_once(api, client, work, path
     forks = [f"{path}-{number}" for number in range(3)]
     for fork in forks:
         client.repositories.fork(path, fork)
-    views = [server.do(server.edge.reads.open(fork)) for fork in forks]
+    views = [server.do(server.edge.replica.reads.open(fork)) for fork in forks]
 
     monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
-    with server.running(server.edge.derivation.job()):
+    with server.running(server.edge.maintenance.derivation.job()):
         for view in views:
-            server.edge.derivation.check(view)
-        done = server.edge.metrics.derivations.labels("done")
+            server.edge.maintenance.derivation.check(view)
+        done = server.edge.base.metrics.derivations.labels("done")
         eventually(lambda: done._value.get() == 3, what="all forks have their tables")
 
     packs = [(view.repository_id, view.pack_digests[0]) for view in views]
@@ -104,7 +104,7 @@ def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):
     work.commit("one")
     with running_edge(edge_config(tmp_path / "data")) as server:
         work.git("push", "--quiet", server.url("team/app"), "HEAD:refs/heads/main")
-        shown, run = threading.Event(), server.edge.workers.run
+        shown, run = threading.Event(), server.edge.pools.workers.run
 
         async def held(*arguments):
             await asyncio.to_thread(shown.wait, 60)
@@ -112,7 +112,7 @@ def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):
 
         command = ["git", "clone", "--progress", server.url("team/app"), str(tmp_path / "clone")]
         with (
-            mock.patch.object(server.edge.workers, "run", held),
+            mock.patch.object(server.edge.pools.workers, "run", held),
             subprocess.Popen(command, stderr=subprocess.PIPE) as clone,
         ):
             told = b""

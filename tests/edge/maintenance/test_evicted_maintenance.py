@@ -16,21 +16,21 @@ from quorepo.storage.disk.layout import CHANGES_KIND
 def api(tmp_path):
     storage = {"packs_max": 3, "prune_interval_s": 0.001, "prune_grace_s": 0.0}
     with serving_api(tmp_path / "data", storage=storage) as api:
-        api.under_test.edge.loads.is_on = True
+        api.under_test.edge.replica.loads.is_on = True
         yield api
 
 
 def evict(server, path):
     server.settle()
-    repository_id = server.do(server.edge.reads.path_row(path)).repository_id
-    server.do(server.edge.reads.evict(1, repository_id, 10.0))
+    repository_id = server.do(server.edge.replica.reads.path_row(path)).repository_id
+    server.do(server.edge.replica.reads.evict(1, repository_id, 10.0))
     server.core.tier.requests.clear()
     return repository_id
 
 
 def search(server):
-    server.edge.maintenance._turns_since_s = 1.0  # every prune is due
-    server.do(server.edge.maintenance._search())
+    server.edge.maintenance.consolidation._turns_since_s = 1.0  # every prune is due
+    server.do(server.edge.maintenance.consolidation._search())
 
 
 def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_leased(api, work):
@@ -39,22 +39,24 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
         push_many(api, work, path, pushes)
     evict(server, "cold")
     crowded = evict(server, "crowded")
-    for group, repository_id in list(server.edge.loads._leases):
-        server.edge.loads.give_up(group, repository_id)
+    for group, repository_id in list(server.edge.replica.loads._leases):
+        server.edge.replica.loads.give_up(group, repository_id)
     search(server)
     assert {request.repository_id for request in server.core.tier.requests} == {crowded}
     assert max(len(packs_of(server, path)) for path in ("crowded", "warm")) <= 3
-    assert 'runs_total{kind="prune",result="nothing"} 1.0' in server.edge.metrics.text().decode()
+    assert (
+        'runs_total{kind="prune",result="nothing"} 1.0' in server.edge.base.metrics.text().decode()
+    )
 
 
 def test_a_merge_waits_for_space_in_the_backlog(api, work):
     server, edge = api.under_test, api.under_test.edge
-    command = edge.origins.new("admin").command()
+    command = edge.base.origins.new("admin").command()
     command.enable_tier.CopyFrom(log_pb2.EnableTier(tier_id=b"t" * 16))
     server.do(server.core.propose(1, command, 10.0))
     push_many(api, work, "r", 4)
     for limit, is_merged in ((6000, False), (10**6, True)):
-        edge.pack_switch._tier = edge.pack_switch._tier.model_copy(
+        edge.maintenance.pack_switch._tier = edge.maintenance.pack_switch._tier.model_copy(
             update={"backlog_bytes_max": limit}
         )
         search(server)
@@ -68,12 +70,12 @@ def test_derived_files_are_made_after_a_load_and_not_for_a_listing(api, work, mo
     folder = server.core.tier.layout.repository(evict(server, "r"))
 
     async def list_then_load():
-        view = await edge.reads.open("r")
-        edge.derivation.check(view)
+        view = await edge.replica.reads.open("r")
+        edge.maintenance.derivation.check(view)
         await asyncio.sleep(0)
-        assert not edge.derivation._seen
-        await edge.loads.need(view.describe())
+        assert not edge.maintenance.derivation._seen
+        await edge.replica.loads.need(view.describe())
 
-    with server.running(edge.derivation.job()):
+    with server.running(edge.maintenance.derivation.job()):
         server.do(list_then_load())
         eventually(lambda: list(folder.rglob(f"*.{CHANGES_KIND}")))

@@ -66,7 +66,7 @@ def test_a_refusal_frees_a_counted_copy_if_the_disk_has_space(api, client, team,
     merge_as_an_earlier_release(client, f"{team}/app")
     assert not push(b"3")
 
-    disk = api.under_test.edge.disk
+    disk = api.under_test.edge.replica.disk
     with mock.patch.object(disk, "free_bytes", return_value=2 * disk.reserve_bytes + 4 * LIMIT):
         repack(api)
     assert not push(b"4")
@@ -99,12 +99,12 @@ def test_a_full_quota_merges_the_packs_that_only_a_fork_keeps(api, client, team,
 
 def test_forks_and_refused_writes_take_turns(api, client, team, push):
     server = api.under_test
-    checker = server.edge.rule_checker
+    checker = server.edge.checks.rule_checker
     repack(api)  # earlier tests share the queue
     for number in range(3):
         fork = f"{team}-elsewhere/{number}"
         client.repositories.fork(f"{team}/app", fork)
-        checker.note_full(server.do(server.edge.reads.open(fork)), "leftovers")
+        checker.note_full(server.do(server.edge.replica.reads.open(fork)), "leftovers")
     assert not push(random.randbytes(LIMIT - len(DATA)))
 
     with mock.patch.object(Pace, "pause_s", return_value=1.0):  # so a step takes one repository
@@ -144,7 +144,7 @@ def test_a_merge_that_cannot_help_is_tried_once_and_not_kept(api, client, team, 
     assert push(b"1")
     before = packs_of(api.under_test, f"{team}/app")
 
-    switch = api.under_test.edge.pack_switch
+    switch = api.under_test.edge.maintenance.pack_switch
     repack(api)
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
         for _ in range(2):

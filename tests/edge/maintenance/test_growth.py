@@ -37,7 +37,9 @@ def api(tmp_path_factory):
 
 class Repositories:
     def __init__(self, server, client):
-        self.server, self.client, self.maintenance = server, client, server.edge.maintenance
+        self.server = server
+        self.client = client
+        self.maintenance = server.edge.maintenance.consolidation
         self.maintain()
 
     def write(self, path, name, *contents, branch="main"):
@@ -65,7 +67,7 @@ class Repositories:
         self.maintain()
 
     def is_prune_due_later(self, path):
-        pruning, view = self.server.edge.pruning, self.view(path)
+        pruning, view = self.server.edge.maintenance.pruning, self.view(path)
         use = mock.Mock(repository_id=view.repository_id, counter=view.row.counter)
         settings = mock.Mock(prune=True, prune_interval_s=DAY_S)
         with mock.patch.multiple(
@@ -74,7 +76,7 @@ class Repositories:
             return pruning.is_due(use, since_s=0)
 
     def view(self, path):
-        return self.server.do(self.server.edge.reads.open(path))
+        return self.server.do(self.server.edge.replica.reads.open(path))
 
     def packs(self, *paths):
         return {row.digest: row.pack_bytes for path in paths for row in self.view(path).pack_rows}
@@ -148,7 +150,7 @@ def test_a_few_pushes_are_merged_without_a_long_history(repos, path, tmp_path, t
 
 def test_a_burst_of_thin_pushes_is_merged_without_a_search(repos, path, tmp_path):
     push_edits(repos, path, WorkTree(tmp_path / "work"), PACKS_MAX + 1)
-    switch = repos.server.edge.pack_switch
+    switch = repos.server.edge.maintenance.pack_switch
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
         repos.server.do(repos.maintenance._merge_short(repos.view(path).repository_id))
     assert build.call_args.args[0].options.cpu_s_max == 0
@@ -175,10 +177,12 @@ def test_an_old_pack_waits_for_its_turn_for_space_and_for_a_load(repos, bloated)
     edge, before = repos.server.edge, repos.packs(bloated)
     repos.maintain()
     with mock.patch.object(
-        edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+        edge.replica.disk, "free_bytes", return_value=2 * edge.replica.disk.reserve_bytes + 8 * SIZE
     ):
         repos.maintain_days_later()
-    with mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)):
+    with mock.patch.object(
+        edge.maintenance.pack_switch, "is_here", mock.AsyncMock(return_value=False)
+    ):
         repos.maintain_days_later()
     assert repos.packs(bloated) == before
     (arrived_ms,) = (row.arrived_ms for row in repos.view(bloated).pack_rows)
@@ -196,7 +200,7 @@ def test_a_repack_makes_no_old_pack_young(repos, bloated):
 
 def test_packs_that_cannot_shrink_are_tried_once(repos, path):
     repos.write(path, "picture", *(random.randbytes(SIZE) for _ in range(8)))
-    switch, before = repos.server.edge.pack_switch, repos.packs(path)
+    switch, before = repos.server.edge.maintenance.pack_switch, repos.packs(path)
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
         repos.maintain_days_later()
     assert [call.args[0].old for call in build.call_args_list].count(set(before)) == 1
@@ -248,7 +252,9 @@ def test_an_automatic_prune_copies_no_pack_that_a_fork_shares(repos, path):
     def size_after_a_prune():
         repos.maintain()
         fork_id = repos.view(fork).repository_id
-        repos.server.do(edge.pruning.prune_if_worthwhile(fork_id, fork, edge.origins.new("n1")))
+        repos.server.do(
+            edge.maintenance.pruning.prune_if_worthwhile(fork_id, fork, edge.base.origins.new("n1"))
+        )
         return repos.size(fork)
 
     assert size_after_a_prune() == repos.size(path, fork) > 2 * SIZE
@@ -294,7 +300,10 @@ def test_a_tangled_pack_is_rewritten_once_and_not_in_forks(repos, path, tmp_path
         repos.maintain_days_later()
     repos.maintain()
     assert missing() == 0
-    assert 'runs_total{kind="untangle",result="done"}' in repos.server.edge.metrics.text().decode()
+    assert (
+        'runs_total{kind="untangle",result="done"}'
+        in repos.server.edge.base.metrics.text().decode()
+    )
     untangled = repos.packs(path)
     for mark in (
         repos.view(path).layout.repository(repos.view(path).repository_id).rglob("*.searched")
@@ -326,7 +335,8 @@ def test_a_first_push_of_libgit2_is_rewritten_once_so_that_clones_copy_it(repos,
 
 
 def test_a_pack_with_few_missing_bases_is_checked_once_and_stays(repos, path, tmp_path):
-    missing, switch = push_mirror(repos, path, tmp_path, 20), repos.server.edge.pack_switch
+    missing = push_mirror(repos, path, tmp_path, 20)
+    switch = repos.server.edge.maintenance.pack_switch
     with mock.patch.object(switch, "build", wraps=switch.build) as build:
         for content in (b"1", b"2"):
             repos.write(path, "notes", content)
@@ -350,10 +360,14 @@ def test_untangling_waits_for_disk_space_a_load_the_table_and_its_pace(repos, pa
     for obstacle in (
         mock.patch.object(maintenance._due, "_storage_config", turned_off),
         mock.patch.object(
-            edge.disk, "free_bytes", return_value=2 * edge.disk.reserve_bytes + 8 * SIZE
+            edge.replica.disk,
+            "free_bytes",
+            return_value=2 * edge.replica.disk.reserve_bytes + 8 * SIZE,
         ),
-        mock.patch.object(edge.pack_switch, "is_here", mock.AsyncMock(return_value=False)),
-        mock.patch.object(edge.derivation, "waiting", 1),
+        mock.patch.object(
+            edge.maintenance.pack_switch, "is_here", mock.AsyncMock(return_value=False)
+        ),
+        mock.patch.object(edge.maintenance.derivation, "waiting", 1),
     ):
         with obstacle:
             assert tangled_after_a_step() == 2

@@ -16,7 +16,7 @@ DAY_MS = 86_400_000
 
 
 def propose(server, group, **body):
-    command = server.edge.origins.new("admin").command()
+    command = server.edge.base.origins.new("admin").command()
     command.MergeFrom(log_pb2.Command(**body))
     server.do(server.core.propose(group, command, 10))
 
@@ -26,7 +26,7 @@ def server(tmp_path_factory):
     storage = {"history_retention_s": 20 * 86_400}
     config = edge_config(tmp_path_factory.mktemp("node") / "data", storage=storage)
     with running_edge(config) as server:
-        server.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + server.core.ahead_ms
+        server.edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + server.core.ahead_ms
         yield server
 
 
@@ -37,7 +37,7 @@ def has_history(server):
     propose(server, 1, create_repository={"repository_id": key, "object_format": 1})
     server.core.ahead_ms += 30 * DAY_MS
     query = "SELECT 1 FROM transactions WHERE repository_id = ?"
-    read = server.edge.states.reader(1).read
+    read = server.edge.replica.states.reader(1).read
     return lambda: read(lambda state: bool(state.execute(query, (key,)).fetchall()))
 
 
@@ -45,7 +45,14 @@ def has_history(server):
 def test_without_a_retention_no_regular_cut_is_ever_due(server, retention_s, is_due):
     edge = server.edge
     settings = edge.config.storage.model_copy(update={"history_retention_s": retention_s})
-    cuts = HistoryCuts(edge.core, edge.states, edge.origins, edge.clock, edge.config.node, settings)
+    cuts = HistoryCuts(
+        edge.base.core,
+        edge.replica.states,
+        edge.base.origins,
+        edge.base.clock,
+        edge.config.node,
+        settings,
+    )
     [job] = cuts.jobs()
     job.schedule.finish(0)
     assert job.schedule.is_due() == is_due
@@ -53,10 +60,10 @@ def test_without_a_retention_no_regular_cut_is_ever_due(server, retention_s, is_
 
 def test_no_regular_cut_runs_while_a_waiting_event_is_from_the_future(server, has_history):
     def cut_with_event(from_now_ms):
-        state = WebhookState(waiting_since_ms=server.edge.clock.now_ms() + from_now_ms)
+        state = WebhookState(waiting_since_ms=server.edge.base.clock.now_ms() + from_now_ms)
         policy = {"kind": WEBHOOK_STATE, "scope": "/", "record": state.SerializeToString()}
         propose(server, 0, change_access={"set_policy": policy})
-        server.do(server.edge.history_cuts.jobs()[0].step())
+        server.do(server.edge.maintenance.history_cuts.jobs()[0].step())
 
     cut_with_event(DAY_MS)
     assert has_history()
@@ -77,5 +84,7 @@ def test_a_failed_cut_says_whether_it_may_have_removed_rows(
 
     monkeypatch.setattr(server.core, "propose", failing)
     with pytest.raises(error):
-        server.do(server.edge.history_cuts.cut(server.edge.origins.new("admin"), 2**50))
+        server.do(
+            server.edge.maintenance.history_cuts.cut(server.edge.base.origins.new("admin"), 2**50)
+        )
     assert has_history() == (error is Unavailable)

@@ -32,7 +32,7 @@ from quorepo.v1 import ref_pb2, repository_pb2
 
 def fsck(api: Api, path: str, tips: dict[str, str]) -> None:
     """git's own verdict on the repository's folder, with its refs written beside."""
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     folder = view.layout.repository(view.repository_id)
     lines = [f"{oid} {name}\n" for name, oid in sorted(tips.items())]
     (folder / "packed-refs").write_text("# pack-refs with: sorted\n" + "".join(lines))
@@ -43,12 +43,12 @@ def test_all_packs_become_one_and_clones_are_the_same(
     api: Api, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     heads = push_many(api, work, path, 7)
-    before = api.under_test.do(api.under_test.edge.reads.open(path))
+    before = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     outcome = run_maintenance(api, path, "optimize")
     assert (outcome.packs_before, outcome.packs_after, outcome.packs_removed) == (7, 1, 7)
     assert outcome.objects == 21
     assert outcome.objects_dropped > 0  # bases of completed thin packs
-    after = api.under_test.do(api.under_test.edge.reads.open(path))
+    after = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert after.row.counter == before.row.counter + 1
     assert outcome.revision == after.row.revision
     assert after.refs == before.refs
@@ -83,7 +83,7 @@ def test_push_in_between_is_kept_as_a_new_tail(api: Api, work: WorkTree, path: s
     core.before_replacement = push
     outcome = run_maintenance(api, path, "optimize")
     assert outcome.packs_removed == 4
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert len(view.pack_digests) == 2
     assert view.refs[b"refs/heads/main"].hex() == work.head()
 
@@ -121,7 +121,7 @@ def test_replicas_that_can_say_nothing_any_more_are_not_waited_for(
 
 def test_without_a_leader_nothing_is_changed(api: Api, work: WorkTree, path: str) -> None:
     push_many(api, work, path, 3)
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     core = api.under_test.core
 
     async def lose() -> None:
@@ -134,7 +134,7 @@ def test_without_a_leader_nothing_is_changed(api: Api, work: WorkTree, path: str
             run_maintenance(api, path, "optimize")
     finally:
         core.has_leader = True
-    after = api.under_test.do(api.under_test.edge.reads.open(path))
+    after = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert after.row == view.row
     assert api.under_test.uploads() == []
 
@@ -150,12 +150,12 @@ def test_prune_removes_what_a_forced_push_left_after_the_grace_time(
     assert kept.packs_removed == 0
     # One more push, so that log time is behind the pushes before.
     work.git("push", "--quiet", api.under_test.url(path), "HEAD:refs/heads/b")
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     outcome = run_maintenance(api, path, "prune", grace_s=0.0)
     assert outcome.packs_removed == 2  # the third holds nothing that is dead
     # commit, tree, blob of each of the first two; the other commit has its own file and the old.
     assert outcome.objects_dropped == 5
-    after = api.under_test.do(api.under_test.edge.reads.open(path))
+    after = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert after.row.prune_epoch == view.row.prune_epoch + 1
     clone(api.under_test.url(path), tmp_path / "clone")
     fsck(api, path, {"refs/heads/main": head, "refs/heads/b": head})
@@ -214,7 +214,7 @@ def test_push_verified_before_a_prune_is_verified_again(
     assert run_maintenance(api, path, "prune", grace_s=0.0).objects_dropped == 3
     api.under_test.loop.call_soon_threadsafe(hold.set)
     assert future.result(30) == 0
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert view.refs[b"refs/heads/back"].hex() == heads[0]
     assert bytes.fromhex(heads[0]) in view.packs
 
@@ -250,7 +250,7 @@ def test_leader_consolidates_by_itself_and_nobody_else(tmp_path: Path) -> None:
         eventually(lambda: len(packs_of(server)) <= 5, timeout_s=60, what="consolidated")
         replaced = [c for c in server.core.commands if c.WhichOneof("kind") == "replace_packs"]
         assert {c.actor for c in replaced} == {"node:n1"}
-        text = server.edge.metrics.text().decode()
+        text = server.edge.base.metrics.text().decode()
         assert 'quorepo_upkeep_runs_total{kind="consolidate",result="done"}' in text
 
 
@@ -342,10 +342,12 @@ def test_packs_are_merged_at_once_while_a_long_run_hangs(
 
     server.core.before_replacement = hang
     arguments = {"grace_s": 0.0} if kind == "prune" else {}
-    run = getattr(edge.maintenance, kind)("r", edge.origins.new("admin"), **arguments)
+    run = getattr(edge.maintenance.consolidation, kind)(
+        "r", edge.base.origins.new("admin"), **arguments
+    )
     long_run = asyncio.run_coroutine_threadsafe(run, server.loop)
     assert hangs.wait(60)
-    taken = set(edge.pack_switch.taken)
+    taken = set(edge.maintenance.pack_switch.taken)
     push_to(server, work, "r", 4)
     push_to(server, work, "s", 4)
     eventually(lambda: len(set(packs_of(server)) - taken) <= 3, timeout_s=60, what="its own")
@@ -353,7 +355,7 @@ def test_packs_are_merged_at_once_while_a_long_run_hangs(
     assert taken <= set(packs_of(server))
     server.loop.call_soon_threadsafe(goes_on.set)
     assert long_run.result(60).packs_removed
-    assert "quorepo_upkeep_retries_total{" not in edge.metrics.text().decode()
+    assert "quorepo_upkeep_retries_total{" not in edge.base.metrics.text().decode()
     clone(server.url("r"), tmp_path / "clone")
 
 
@@ -364,9 +366,11 @@ def test_a_merge_that_is_not_short_waits_for_long_runs_and_shows_in_a_metric(
     monkeypatch.setattr(consolidation, "SHORT", maintenance_plan.Bound(1))
 
     def shows(count: int) -> bool:
-        return f"\nquorepo_upkeep_packs_waiting {count}.0" in server.edge.metrics.text().decode()
+        return (
+            f"\nquorepo_upkeep_packs_waiting {count}.0" in server.edge.base.metrics.text().decode()
+        )
 
-    lock = server.edge.pack_switch.lock
+    lock = server.edge.maintenance.pack_switch.lock
     server.do(lock.acquire())
     push_to(server, work, "r", 5)
     eventually(lambda: shows(2), timeout_s=60, what="two packs wait")
@@ -413,7 +417,7 @@ def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(
     asking.join()
     assert len(refused) == 1
     assert heads[0] in refused[0].text
-    view = api.under_test.do(api.under_test.edge.reads.open(path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     assert b"refs/heads/back" not in view.refs
 
 
@@ -421,11 +425,13 @@ def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(
 def test_a_failed_run_warns_unless_its_repository_has_moved(api, work, path, caplog, error):
     push_many(api, work, path, 1)
     edge = api.under_test.edge
-    repository_id = api.under_test.do(edge.reads.open(path)).repository_id
+    repository_id = api.under_test.do(edge.replica.reads.open(path)).repository_id
     run = mock.AsyncMock(side_effect=error)
 
     for _ in range(2):
-        api.under_test.do(edge.maintenance._run_with_backoff(repository_id, "short", run))
+        api.under_test.do(
+            edge.maintenance.consolidation._run_with_backoff(repository_id, "short", run)
+        )
 
     assert run.await_count == 1  # it pauses in either case
     warnings = [one.msg for one in caplog.records if one.levelname == "WARNING"]

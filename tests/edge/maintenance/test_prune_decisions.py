@@ -43,11 +43,11 @@ def clock():
 class Repository:
     def __init__(self, node, client, clock, path):
         self.node, self.client, self.clock, self.path = node, client, clock, path
-        self.pruning = node.edge.pruning
+        self.pruning = node.edge.maintenance.pruning
 
     @property
     def view(self):
-        return self.node.do(self.node.edge.reads.open(self.path))
+        return self.node.do(self.node.edge.replica.reads.open(self.path))
 
     def commit(self, branch):
         """Adds one pack, and returns the commit's raw id."""
@@ -60,7 +60,7 @@ class Repository:
         self.client.operations.delete_branch(self.path, branch)
 
     def command(self, **body):
-        command = self.node.edge.origins.new("other").command()
+        command = self.node.edge.base.origins.new("other").command()
         command.MergeFrom(log_pb2.Command(**body))
         return command
 
@@ -78,7 +78,7 @@ class Repository:
         self.propose(end_retention={"repository_id": self.view.repository_id, "only_time": True})
 
     def prune_automatically(self, **options):
-        origin = self.node.edge.origins.new("node:n1")
+        origin = self.node.edge.base.origins.new("node:n1")
         repository_id = self.view.repository_id
         self.node.do(self.pruning.prune_if_worthwhile(repository_id, self.path, origin, **options))
 
@@ -114,7 +114,7 @@ def dead(repository):
 
 @pytest.fixture
 def walks(api, monkeypatch):
-    switch = api.under_test.edge.pack_switch
+    switch = api.under_test.edge.maintenance.pack_switch
     monkeypatch.setattr(switch, "build", mock.AsyncMock(wraps=switch.build))
     return switch.build
 
@@ -136,7 +136,7 @@ def test_wrong_estimates_put_off_a_prune_only_until_the_next_walk(
         repository.pruning,
         repository.view.repository_id,
     )
-    maintenance, is_due = node.edge.maintenance, pruning.is_due
+    maintenance, is_due = node.edge.maintenance.consolidation, pruning.is_due
     monkeypatch.setattr(  # the other tests' repositories are left alone
         pruning,
         "is_due",
@@ -369,7 +369,7 @@ def test_a_prune_that_another_prune_overtakes_starts_over(repository, dead, monk
         repository_id=view.repository_id,
         object_format=log_pb2.OBJECT_FORMAT_SHA1,
         computed_from=view.row.counter,
-        unreachable_before_ms=repository.node.edge.clock.now_ms() - DAY_S * 1000,
+        unreachable_before_ms=repository.node.edge.base.clock.now_ms() - DAY_S * 1000,
         lfs_files=[file],
     )
 

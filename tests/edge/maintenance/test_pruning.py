@@ -53,12 +53,12 @@ def noise(size: int, seed: int) -> str:
 
 
 def view_of(api: Api, path: str) -> RepositoryView:
-    view: RepositoryView = api.under_test.do(api.under_test.edge.reads.open(path))
+    view: RepositoryView = api.under_test.do(api.under_test.edge.replica.reads.open(path))
     return view
 
 
 def metrics(server: EdgeUnderTest) -> str:
-    return server.edge.metrics.text().decode()
+    return server.edge.base.metrics.text().decode()
 
 
 def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again(
@@ -71,7 +71,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
 
     async def push() -> None:
         nonlocal overtaken
-        assert api.under_test.edge.pack_switch.running == [("prune", path)]
+        assert api.under_test.edge.maintenance.pack_switch.running == [("prune", path)]
         if overtaken < 5:
             overtaken += 1
             await asyncio.to_thread(push_many, api, work, path, 1)
@@ -82,7 +82,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
     finally:
         core.before_prune = None
     assert outcome.objects_dropped > 0
-    assert api.under_test.edge.pack_switch.running == []
+    assert api.under_test.edge.maintenance.pack_switch.running == []
     # The pack went to the replicas once; one check of everything, one look at what came since. The
     # first attempt is for the revision that was checked.
     assert len(core.replicated) == 1
@@ -163,7 +163,9 @@ def test_an_automatic_prune_stops_if_the_pause_has_begun(work: WorkTree, tmp_pat
         key = view_of(api, "r").repository_id
         for pause_s in 60, 0:
             node.core.condition = CoreCondition(deletion_pause_s=pause_s)
-            node.do(node.edge.pruning.prune_if_worthwhile(key, "r", Origin.of_node("test")))
+            node.do(
+                node.edge.maintenance.pruning.prune_if_worthwhile(key, "r", Origin.of_node("test"))
+            )
             assert (bytes.fromhex(gone) in view_of(api, "r").packs) == bool(pause_s)
 
 
@@ -185,12 +187,15 @@ def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypa
 
         async def cut():
             node.core.before_prune = None
-            await node.edge.history_cuts.cut(Origin.of_node("test"), node.edge.clock.now_ms())
+            await node.edge.maintenance.history_cuts.cut(
+                Origin.of_node("test"), node.edge.base.clock.now_ms()
+            )
 
         if is_cut_first:
             node.do(cut())
         else:
-            node.do(node.edge.history_cuts.cut(Origin.of_node("test"), 1))  # only advances log time
+            # Only advances log time.
+            node.do(node.edge.maintenance.history_cuts.cut(Origin.of_node("test"), 1))
             node.core.before_prune = cut
 
         with pytest.raises(HistoryWasCut):
@@ -202,13 +207,13 @@ def test_a_grace_time_beyond_the_cut_history_is_refused(work, tmp_path, monkeypa
 def test_a_repository_that_is_deleted_meanwhile_is_not_pruned(api, work, path, monkeypatch, step):
     gone = force_away(api, work, path)
     key = view_of(api, path).repository_id
-    real = getattr(api.under_test.edge.pruning, step)
+    real = getattr(api.under_test.edge.maintenance.pruning, step)
 
     async def after_a_deletion(*arguments):
         await asyncio.to_thread(delete, api, path)
         return await real(*arguments)
 
-    monkeypatch.setattr(api.under_test.edge.pruning, step, after_a_deletion)
+    monkeypatch.setattr(api.under_test.edge.maintenance.pruning, step, after_a_deletion)
     with pytest.raises(NotFound):
         run_maintenance(api, path, "prune", grace_s=0.0)
     undelete(api, key)
@@ -252,7 +257,7 @@ def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
         gone = force_away(server, work, "r", size=500)
 
         def is_gone() -> bool:
-            view = server.do(server.edge.reads.open("r"))
+            view = server.do(server.edge.replica.reads.open("r"))
             return bytes.fromhex(gone) not in view.packs
 
         if is_pruned:
@@ -286,10 +291,16 @@ def test_forks_with_the_same_refs_and_packs_share_one_walk(work: WorkTree, tmp_p
             )
         work.git("push", "--quiet", server.url("shrunk"), ":refs/heads/large")
         work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/later")  # for log time
-        with mock.patch.object(edge.pack_switch, "build", wraps=edge.pack_switch.build) as walks:
+        with mock.patch.object(
+            edge.maintenance.pack_switch, "build", wraps=edge.maintenance.pack_switch.build
+        ) as walks:
             for fork in forks:
                 key = view_of(api, fork).repository_id
-                server.do(edge.pruning.prune_if_worthwhile(key, fork, edge.origins.new("node:n1")))
+                server.do(
+                    edge.maintenance.pruning.prune_if_worthwhile(
+                        key, fork, edge.base.origins.new("node:n1")
+                    )
+                )
         assert walks.call_count == 2
         kept = [bytes.fromhex(large) in view_of(api, fork).packs for fork in forks]
         assert kept == [True, True, False]
@@ -314,7 +325,9 @@ def test_leader_prunes_a_repository_that_is_pushed_to_all_the_time(
         pusher.start()
         try:
             eventually(
-                lambda: bytes.fromhex(gone) not in server.do(server.edge.reads.open("r")).packs,
+                lambda: (
+                    bytes.fromhex(gone) not in server.do(server.edge.replica.reads.open("r")).packs
+                ),
                 timeout_s=60,
                 what="pruned",
             )

@@ -5,6 +5,7 @@ import time
 from unittest import mock
 
 import pytest
+from support.edge import wired_again
 from support.grpc_api import serving_api
 from support.maintenance import push_many
 from support.state.state_log import transaction, update
@@ -13,19 +14,22 @@ from quorepo.cluster.state import tombstone_watch
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.maintenance import retentions
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.wiring.maintenance import wire_maintenance
 
 
 @pytest.fixture
 def api(tmp_path, monkeypatch):
     with serving_api(tmp_path / "data") as api:
         edge, core = api.under_test.edge, api.under_test.core
-        monkeypatch.setattr(edge.clock, "now_ms", lambda: int(1000 * time.time()) + core.ahead_ms)
+        monkeypatch.setattr(
+            edge.base.clock, "now_ms", lambda: int(1000 * time.time()) + core.ahead_ms
+        )
         core.condition = core_pb2.CoreStatus().condition
         yield api
 
 
 def propose(server, **body):
-    command = Origin.of_node("admin", clock_ms=server.edge.clock.now_ms).command()
+    command = Origin.of_node("admin", clock_ms=server.edge.base.clock.now_ms).command()
     command.MergeFrom(log_pb2.Command(**body))
     server.do(server.core.propose(1, command, 10))
 
@@ -35,16 +39,16 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     server, core = api.under_test, api.under_test.core
     monkeypatch.setattr(retentions, "_PAGE", 2)
     push_many(api, work, "app", 1)
-    source = server.do(server.edge.reads.path_row("app")).repository_id
+    source = server.do(server.edge.replica.reads.path_row("app")).repository_id
     for fork in "abc":
         propose(server, fork_repository={"repository_id": fork, "source_id": source})
         propose(server, delete_repository={"repository_id": fork})
 
-    def entries_on(day, part=server.edge.retentions):
+    def entries_on(day, part=server.edge.maintenance.retentions):
         core.ahead_ms, job = day * 86_400_000, part.job()
         core.commands.clear()
         job.schedule.finish(0)
-        server.do(server.edge.job_runner._step_if_due(job))
+        server.do(server.edge.base.job_runner._step_if_due(job))
         return [command.WhichOneof("kind") for command in core.commands]
 
     assert entries_on(0) == []
@@ -53,7 +57,9 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     assert entries_on(15) == []
     core.condition.deletion_pause_s = 0
     off = server.edge.config.storage.model_copy(update={"sweep": False})
-    assert entries_on(15, dataclasses.replace(server.edge.retentions, settings=off)) == []
+    assert (
+        entries_on(15, dataclasses.replace(server.edge.maintenance.retentions, settings=off)) == []
+    )
     assert entries_on(15) == ["update_repository", "empty_tombstones", "empty_tombstones"]
     propose(server, fork_repository={"repository_id": "d", "source_id": source})
     propose(server, delete_repository={"repository_id": "d", "retention_ms": 20 * 86_400_000})
@@ -61,13 +67,13 @@ def test_an_idle_cluster_empties_tombstones_and_then_writes_nothing(api, work, m
     propose(server, create_repository={"repository_id": "e", "object_format": 1})
     assert entries_on(50) == ["update_repository", "empty_tombstones"]
     assert entries_on(99) == []
-    read = server.edge.states.reader(1).read
+    read = server.edge.replica.states.reader(1).read
     assert read(lambda s: s.execute("SELECT repository_id FROM refs").fetchall()) == [(source,)]
 
 
 def test_all_tombstones_are_searched_again_only_after_a_resumed_run(api, monkeypatch):
     monkeypatch.setattr(tombstone_watch, "_FEW", 0)
-    server, job = api.under_test, api.under_test.edge.retentions.job()
+    server, job = api.under_test, api.under_test.edge.maintenance.retentions.job()
     for key in "ab":
         propose(server, transaction=transaction(update("refs/heads/main", 1), repository_id=key))
         propose(server, delete_repository={"repository_id": key})
@@ -94,20 +100,20 @@ def test_prunes_survive_restarts_a_pause_and_a_clock_that_was_ahead(api, work):
     propose(server, create_repository={"repository_id": "new", "object_format": 1})
 
     async def restart():
-        edge._wire_maintenance(edge.config)
+        return wired_again(wire_maintenance, edge)
 
     def start_on(day, prunes_max=9):
         async def prune(path, *_):
             pruned.append(path)
             if len(pruned) == prunes_max:
-                edge.stopping.set()
+                edge.base.stopping.set()
 
         server.core.ahead_ms = day * 86_400_000
-        server.do(restart())
-        edge.pruning._prune = prune
+        restarted = server.do(restart())
+        restarted.pruning._prune = prune
         pruned.clear()
-        server.do(edge.maintenance._search())
-        edge.stopping.clear()
+        server.do(restarted.consolidation._search())
+        edge.base.stopping.clear()
         return sorted(pruned)
 
     assert start_on(20) == []

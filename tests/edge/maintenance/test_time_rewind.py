@@ -35,10 +35,9 @@ def clocks_ahead(api):
     edge, real_ns = api.under_test.edge, time.time_ns
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: real_ns() + JUMP_S * 10**9)
-        api.under_test.do(
-            edge.history_cuts.cut(Origin.of_node("test"), 1)
-        )  # an entry in each group
-        api.under_test.do(edge.directory.confirm())
+        # An entry in each group.
+        api.under_test.do(edge.maintenance.history_cuts.cut(Origin.of_node("test"), 1))
+        api.under_test.do(edge.replica.directory.confirm())
         yield
 
 
@@ -83,7 +82,7 @@ def test_a_node_uses_the_corrected_time_before_its_next_poll(api, client, team):
     with clocks_ahead(api):
         assert reading(api, app, user.token) == "UNAUTHENTICATED"
 
-    with mock.patch.object(api.under_test.edge.directory, "_read_log_time"):
+    with mock.patch.object(api.under_test.edge.replica.directory, "_read_log_time"):
         rewind(client)
         verdict, minted = reading(api, app, user.token), mint(api, app)
 
@@ -102,7 +101,7 @@ def test_what_the_jump_destroyed_is_named(api, client, team, endpoint, tmp_path)
     with clocks_ahead(api):
         command = Origin.of_node("test").command()
         command.empty_tombstones.repository_ids.append(gone.repository_id)
-        api.under_test.do(api.under_test.edge.core.propose(1, command, 10))
+        api.under_test.do(api.under_test.edge.base.core.propose(1, command, 10))
     expired = run("user", "add", "newcomer").stderr
     assert "with a new request id" in expired
     assert "harmless" not in expired
@@ -118,11 +117,11 @@ def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, cl
         ids[name] = repositories.get(f"{team}/{name}").repository_id
     repositories.delete(f"{team}/whole")
     repositories.delete(f"{team}/swept")
-    swept = edge.states.layout(1).retired / f"{ids['swept']}.git"
+    swept = edge.replica.states.layout(1).retired / f"{ids['swept']}.git"
     eventually(swept.exists)
     shutil.rmtree(swept)
     with clocks_ahead(api):
-        api.under_test.do(edge.expiry.delete_due())
+        api.under_test.do(edge.maintenance.expiry.delete_due())
         with pytest.raises(errors.ApiError, match="deletion is paused"):
             repositories.prune(brief.path)
     answer = rewind(client)
@@ -138,10 +137,10 @@ def test_nothing_expires_in_the_pause_and_what_is_whole_can_be_undeleted(api, cl
 def test_nothing_comes_back_whose_files_may_be_gone(api, client, team, cause):
     node = api.under_test
     client.repositories.delete(path := client.repositories.create(f"{team}/gone").path)
-    cut_ms = node.edge.clock.now_ms() + 1
+    cut_ms = node.edge.base.clock.now_ms() + 1
     with clocks_ahead(api):
         if cause == "history was cut":
-            node.do(node.edge.history_cuts.cut(Origin.of_node("test"), cut_ms))
+            node.do(node.edge.maintenance.history_cuts.cut(Origin.of_node("test"), cut_ms))
         else:
             node.core.condition.deletion_pause_s = 0
     assert path in rewind(client).unrecoverable
@@ -160,7 +159,9 @@ def test_a_retry_whose_answer_the_jump_dropped_is_not_called_rejected(api, clien
 
 def test_a_clock_before_this_release_is_refused_although_the_caller_agrees(api):
     with pytest.raises(Rejected, match="before this release"):
-        api.under_test.edge.time_rewind._check_clocks(RewindTimeRequest(now={"seconds": 5}), 5000)
+        api.under_test.edge.maintenance.time_rewind._check_clocks(
+            RewindTimeRequest(now={"seconds": 5}), 5000
+        )
 
 
 def test_a_moment_is_refused_only_where_changes_have_no_date(api, client, team, work):
@@ -205,6 +206,8 @@ def test_a_wrong_clock_is_refused_and_an_interrupted_run_is_finished(api, client
         rewind(client)
     request = RewindTimeRequest(now={"seconds": int(time.time())})
     with mock.patch.object(core, "propose", without_directory), pytest.raises(OutcomeUnknown):
-        api.under_test.do(api.under_test.edge.time_rewind.run(request, Origin.of_node("test")))
+        api.under_test.do(
+            api.under_test.edge.maintenance.time_rewind.run(request, Origin.of_node("test"))
+        )
     assert [one.id for one in rewind(client).issued] == [late.id]
     assert not rewind(client).was_ahead

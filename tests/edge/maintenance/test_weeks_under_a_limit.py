@@ -92,7 +92,7 @@ class Project:
         self.day += 1
         self.client.repositories.create(f"clock/day{self.day}")  # ages count in log time
 
-        maintenance = self.server.edge.maintenance
+        maintenance = self.server.edge.maintenance.consolidation
         self.server.do(maintenance._due.changed())
         self.server.do(maintenance._search())
         while maintenance._due.to_repack:
@@ -101,7 +101,7 @@ class Project:
     def check_dead_data(self):
         # Whole copies of a file fill the limit, so that packs of different ages must be merged.
         due_days = DUE_DAYS if self.sends_deltas else DUE_DAYS + GRACE_DAYS
-        stored = self.server.do(self.server.edge.reads.open(APP)).packs
+        stored = self.server.do(self.server.edge.replica.reads.open(APP)).packs
         for oid, since in list(self.dead_since.items()):
             if oid in stored:
                 assert self.day - since <= due_days, f"dead since day {since}"
@@ -134,7 +134,7 @@ def test_a_limit_stops_neither_prunes_nor_pushes(
     chance = random.Random(seed)
     project = Project(api.under_test, client, work, chance, sends_deltas=sends_deltas)
     monkeypatch.setattr(fake_core, "time", mock.Mock(time_ns=lambda: project.now_ms() * 10**6))
-    monkeypatch.setattr(type(api.under_test.edge.clock), "now_ms", lambda _: project.now_ms())
+    monkeypatch.setattr(type(api.under_test.edge.base.clock), "now_ms", lambda _: project.now_ms())
     client.rules.set("limited/", "*", **{option: LIMIT})
     project.edit()
     project.force_push()

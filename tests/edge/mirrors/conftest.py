@@ -36,7 +36,7 @@ def _running(api):
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {"_TICK_S": 0.1, "_IDLE_TICK_S": 0.1, "_REVIEW_S": 0.3}.items():
             patch.setattr(runner, name, value)
-        with api.under_test.running(api.under_test.edge.mirror_runner.job()):
+        with api.under_test.running(api.under_test.edge.mirrors.runner.job()):
             yield
 
 

@@ -50,7 +50,7 @@ def advance(old, ref=MAIN, files=None):
 
 
 def stored(api, old):
-    view = api.under_test.do(api.under_test.edge.reads.open(old.path))
+    view = api.under_test.do(api.under_test.edge.replica.reads.open(old.path))
     return {name.decode(): oid.hex() for name, oid in view.refs.items()}
 
 
@@ -200,11 +200,13 @@ def test_an_explicit_fsck_setting_holds_until_it_is_taken_back(api, old, cache, 
     cache()
     odd_commit(old, "refs/heads/odd", author="a<a@example.org>")
     edge = api.under_test.edge
-    edge.verifier.fsck.take(GitSection(fsck={old.path: {"missingSpaceBeforeEmail": "error"}}))
+    edge.checks.verifier.fsck.take(
+        GitSection(fsck={old.path: {"missingSpaceBeforeEmail": "error"}})
+    )
     try:
         assert "missingSpaceBeforeEmail" in refusal(work, old.here, "odd")
     finally:
-        edge.verifier.fsck.take(edge.config.git)
+        edge.checks.verifier.fsck.take(edge.config.git)
     work.git("fetch", old.here, "odd")
 
 
@@ -231,7 +233,7 @@ def test_urls_of_azure_devops_get_no_suffix(api, old, cache, team, work):
 
 def session_of(api, old):
     refs_of(old.here)
-    caches = api.under_test.edge.caches
+    caches = api.under_test.edge.mirrors.caches
     return caches.sessions.of(caches.folders.mirror_at(old.path))
 
 
@@ -443,7 +445,8 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
 def test_a_drained_node_fills_its_cache_for_readers(api, old, cache, work):
     cache()
     serve_lfs(old, b"large")
-    commit, slots = advance(old, files={"a.bin": pointer(b"large")}), api.under_test.edge.push_slots
+    commit = advance(old, files={"a.bin": pointer(b"large")})
+    slots = api.under_test.edge.pools.push_slots
     api.under_test.core.draining = True
     try:
         eventually(lambda: slots.drained, what="the edge knows")

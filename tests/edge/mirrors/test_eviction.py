@@ -44,8 +44,9 @@ def forge(tmp_path_factory):
 class Cache:
     def __init__(self, node, client, forge, folder):
         self.node, self.client, self.forge, self.folder = node, client, forge, folder
-        self.eviction, self.folders = node.edge.cache_space.eviction, node.edge.folders
-        self.now_ms = node.edge.clock.now_ms()
+        self.eviction = node.edge.mirrors.cache_space.eviction
+        self.folders = node.edge.mirrors.folders
+        self.now_ms = node.edge.base.clock.now_ms()
 
     def follow(self, owner=None, **changes):
         options = {"on_demand": True, "forge_decides": True, "evict": True, **changes}
@@ -75,7 +76,7 @@ class Cache:
         self.propose(1, transaction=transaction(update("refs/heads/main", 1), repository_id=key))
 
     def propose(self, group, **body):
-        command = self.node.edge.origins.new("admin").command()
+        command = self.node.edge.base.origins.new("admin").command()
         command.MergeFrom(log_pb2.Command(**body))
         self.node.do(self.node.core.propose(group, command, 10))
 
@@ -95,7 +96,7 @@ class Cache:
 @pytest.fixture
 def cache(api, client, forge, team, monkeypatch):
     cache = Cache(api.under_test, client, forge, f"{team}/cache/")
-    for part in cache.eviction, api.under_test.edge.mirror_runner:
+    for part in cache.eviction, api.under_test.edge.mirrors.runner:
         monkeypatch.setattr(part, "clock", SimpleNamespace(now_ms=lambda: cache.now_ms))
     monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
     forge.seen.clear()
@@ -273,14 +274,14 @@ def test_a_copy_expires_unless_something_holds_it(cache, monkeypatch, hold):
 
     async def expire():
         async with cache.folders.permits.as_owner(mirror):
-            await cache.node.edge.mirror_runner._expire_if_unread(mirror)
+            await cache.node.edge.mirrors.runner._expire_if_unread(mirror)
 
     cache.node.do(expire())
     assert cache.stored() == ("" if hold == "none" else "a")
 
 
 def test_the_mirrors_of_deleted_repositories_are_not_checked_at_every_tick(cache, monkeypatch):
-    mirrors, clock = cache.node.edge.mirror_runner, mock.Mock()
+    mirrors, clock = cache.node.edge.mirrors.runner, mock.Mock()
     cache.follow(forge_decides=False)  # a sealed mirror would stay anyway
     cache.add("a")
     cache.client.repositories.delete(f"{cache.folder}a")

@@ -115,7 +115,7 @@ def pull_mirror(api, old, github, admin):
     admin.mirrors.add(old.path, old.url, "pull")
 
     async def stored():
-        return api.under_test.edge.permits.of_repository(created.repository_id)[0]
+        return api.under_test.edge.mirrors.permits.of_repository(created.repository_id)[0]
 
     return lambda: api.under_test.do(stored())
 
@@ -156,7 +156,7 @@ def test_a_restored_push_mirror_keeps_waiting_and_rewinds_nothing(
     assert old.synced() == {}
     assert github.scopes[0]["permissions"] == {"contents": "write", "workflows": "write"}
     newer = old.work.commit("lost by the restore")
-    owners = api.under_test.edge.owners
+    owners = api.under_test.edge.external.owners
     timeline = owners.timeline() + 1
 
     def restore():

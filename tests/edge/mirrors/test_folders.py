@@ -141,7 +141,7 @@ def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, mo
     follow(max_age_s=0)
     refs_of(old.here)
     edge, runs, proceed = api.under_test.edge, [], asyncio.Event()
-    run = edge.pulls.run
+    run = edge.mirrors.pulls.run
 
     async def held(*arguments):
         runs.append(await run(*arguments))
@@ -152,10 +152,10 @@ def test_readers_who_arrive_during_a_run_share_the_next_one(api, old, follow, mo
         proceed.set()
 
     async def waiting():
-        version = edge.folders.mirror_at(old.path).version
-        return len(edge.reads.sources._checks[version].rounds._waiting)
+        version = edge.mirrors.folders.mirror_at(old.path).version
+        return len(edge.replica.reads.sources._checks[version].rounds._waiting)
 
-    monkeypatch.setattr(edge.pulls, "run", held)
+    monkeypatch.setattr(edge.mirrors.pulls, "run", held)
     with ThreadPoolExecutor(201) as pool:
         pool.submit(listing, api, old.path)
         eventually(lambda: runs)
@@ -210,7 +210,7 @@ def test_readers_do_not_end_the_pause_that_the_source_asks_for(api, old, follow)
 
 def test_a_push_between_the_repository_and_its_mirror_is_kept(api, old, follow, monkeypatch):
     follow()
-    changes = api.under_test.edge.access_changes
+    changes = api.under_test.edge.access.access_changes
     propose = changes.propose
 
     async def after_a_push(*arguments):
@@ -410,7 +410,7 @@ def test_the_next_reader_finishes_an_interrupted_creation(api, old, follow, team
 
     follow()
     with monkeypatch.context() as patch:
-        patch.setattr(api.under_test.edge.access_changes, "propose", cut_off)
+        patch.setattr(api.under_test.edge.access.access_changes, "propose", cut_off)
         assert "cut off" in refusal(old.here)
     assert paths(old.client, team) == [old.path]
     assert refs_of(old.here) == refs_of(old.url)
@@ -444,7 +444,7 @@ def test_an_unread_mirror_expires_unless_it_has_a_grant(api, old, follow, team, 
     repository_id = old.client.repositories.get(old.path).repository_id
     grant(api, user := add_user(api).user, "none", old.path)
     old.client.mirrors.remove(f"{team}/")
-    runs = api.under_test.edge.metrics.mirror_runs.labels("pull", "ok")._value.get
+    runs = api.under_test.edge.base.metrics.mirror_runs.labels("pull", "ok")._value.get
     before = runs()
     follow(expire_s=0.001, interval_s=1)
     eventually(lambda: runs() > before)

@@ -114,7 +114,7 @@ def forge(api, old, team, monkeypatch):
     monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
     users = {role: TokenDigest.of(token, role) for role, token in IN_FILE.items()}
     users = FileUsers({"admin": TOKEN, **users})
-    monkeypatch.setattr(api.under_test.edge.users_file, "users", users)
+    monkeypatch.setattr(api.under_test.edge.base.users_file, "users", users)
     made = Forge(api, old, team)
     made.add()
     return made
@@ -132,18 +132,18 @@ def test_the_list_of_who_has_access_agrees_with_the_guard(forge, api, client, te
     client.rules.set(f"{team}/a/", "*", no_callbacks=True, close_past=True)
 
     async def decided(path):
-        callers, resource = {"@anyone": ANONYMOUS}, edge.directory.resource(path)
+        callers, resource = {"@anyone": ANONYMOUS}, edge.replica.directory.resource(path)
         for name, token in tokens.items():
             with contextlib.suppress(Unauthenticated):  # disabled
-                callers[name] = await edge.logins.by_header(f"Bearer {token}")
+                callers[name] = await edge.access.logins.by_header(f"Bearer {token}")
         return {
             name: (
                 {
                     a
                     for a in ("read", "write", "delete", "admin")
-                    if edge.guard.may(who, a, resource)
+                    if edge.access.guard.may(who, a, resource)
                 },
-                edge.guard.administers(who, resource),
+                edge.access.guard.administers(who, resource),
             )
             for name, who in callers.items()
         }
@@ -286,7 +286,7 @@ def test_our_readers_never_see_a_sealed_repository(api, forge, client, team, end
     client.repositories.rename(forge.path, moved := f"{team}/moved")
     client.mirrors.remove(f"{team}/")
     check(moved)
-    catalog = forge.node.edge.mirror_runner._catalog
+    catalog = forge.node.edge.mirrors.runner._catalog
     eventually(lambda: sealed in catalog.mirrors)
     client.repositories.delete(moved)
     check(moved)
@@ -498,7 +498,7 @@ def test_a_limit_on_anonymous_requests_delays_no_token(forge, old, client, team,
         "Authorization" not in h.headers and (answer(h, 429, b"", Retry_After="600") or True)
     )
     assert refs_of(forge.url()) == refs_of(str(old.bare))
-    forge.node.edge.permits.pauses._ends.clear()
+    forge.node.edge.mirrors.permits.pauses._ends.clear()
 
 
 def test_only_a_rejected_token_gets_a_401(api, forge, client, team):
@@ -565,13 +565,13 @@ def test_options_change_in_place(forge, client, team, endpoint, tmp_path):
 
 def test_a_link_confirms_its_file_to_other_nodes_but_is_no_credential(forge, monkeypatch):
     link = forge.lfs().link("download", LARGE)["href"].partition(".git/")[2]
-    forge.node.edge.caches.sessions._sessions.clear()  # as at another node
+    forge.node.edge.mirrors.caches.sessions._sessions.clear()  # as at another node
     forge.has_file = False
     assert forge.ask(JOB, link).body == LARGE
     assert [forge.ask(token, link).status for token in (OTHER, "")] == [404, 401]
     assert forge.ask(JOB, link[:-1]).status == 404
     with monkeypatch.context() as patch:
-        directory = forge.node.edge.directory
+        directory = forge.node.edge.replica.directory
         patch.setattr(
             directory, "now_ms", itertools.repeat(directory.now_ms() + 1_200_000).__next__
         )
@@ -640,9 +640,9 @@ def test_a_user_of_the_file_logs_in_without_state(forge, monkeypatch):
         raise Unavailable("no state")
 
     async def log_in():
-        before = await edge.logins.by_header(header := basic(IN_FILE["read"]))
+        before = await edge.access.logins.by_header(header := basic(IN_FILE["read"]))
         with monkeypatch.context() as patch:
-            patch.setattr(edge.directory, "remembered", no_state)
-            assert await edge.logins.by_header(header) == before
+            patch.setattr(edge.replica.directory, "remembered", no_state)
+            assert await edge.access.logins.by_header(header) == before
 
     forge.node.do(log_in())

@@ -99,7 +99,7 @@ class Cache:
 @pytest.fixture
 def cache(api, old, team, monkeypatch):
     monkeypatch.setattr(forge_sessions, "_PAUSE_S", 0)
-    monkeypatch.setattr(api.under_test.edge.cache_space, "_evictable", TTLCache(10, 1e-9))
+    monkeypatch.setattr(api.under_test.edge.mirrors.cache_space, "_evictable", TTLCache(10, 1e-9))
     return Cache(api.under_test, old, team)
 
 
@@ -109,13 +109,13 @@ def a_minute_passes(api, monkeypatch):
         ahead_ms = 0
 
         def now_ms(self):
-            return api.under_test.edge.clock.now_ms() + self.ahead_ms
+            return api.under_test.edge.base.clock.now_ms() + self.ahead_ms
 
         def advance(self):
             self.ahead_ms += 61_000
 
     edge, clock = api.under_test.edge, Clock()
-    for part in edge.cache_space.eviction, edge.caches, edge.caches.fills:
+    for part in edge.mirrors.cache_space.eviction, edge.mirrors.caches, edge.mirrors.caches.fills:
         monkeypatch.setattr(part, "clock", clock)
     return clock.advance
 
@@ -178,9 +178,9 @@ def test_a_cache_evicts_nothing_of_another_below_it(cache, old, team, a_minute_p
 
 @pytest.mark.parametrize("step", ["search", "choice"])
 def test_a_read_during_an_eviction_keeps_its_repository(cache, a_minute_passes, monkeypatch, step):
-    evictor = cache.node.edge.cache_space.eviction
+    evictor = cache.node.edge.mirrors.cache_space.eviction
     part, name = (
-        (cache.node.edge.directory, "many_rows") if step == "search" else (evictor, "_size")
+        (cache.node.edge.replica.directory, "many_rows") if step == "search" else (evictor, "_size")
     )
     real = getattr(part, name)
 
@@ -216,7 +216,7 @@ def test_a_rule_set_just_before_the_mark_keeps_its_repository(cache, a_minute_pa
 def test_own_refs_and_a_requested_run_keep_a_repository(cache):
     cache.add(evict=True, max_repositories=1)
     assert cache.fetch("a")
-    evictor = cache.node.edge.cache_space.eviction
+    evictor = cache.node.edge.mirrors.cache_space.eviction
 
     async def may_evict(**changes):
         mirror = evictor.folders.mirror_at(f"{cache.folder}a")
@@ -252,10 +252,12 @@ def test_a_waiting_mirror_gets_no_right_of_its_owner(cache, monkeypatch):
     edge = cache.node.edge
 
     async def owner():
-        return await edge.permits.identity(edge.folders.mirror_at(f"{cache.folder}a"))
+        return await edge.mirrors.permits.identity(
+            edge.mirrors.folders.mirror_at(f"{cache.folder}a")
+        )
 
     assert cache.node.do(owner()).user == "admin"
-    monkeypatch.setattr(edge.permits, "waits", lambda _: "the cluster was restored")
+    monkeypatch.setattr(edge.mirrors.permits, "waits", lambda _: "the cluster was restored")
     with pytest.raises(PermissionDenied):
         cache.node.do(owner())
 
@@ -286,9 +288,9 @@ def test_after_a_clock_jump_eviction_waits_for_one_lease(cache, a_minute_passes,
 def test_a_waiting_webhook_event_keeps_its_repository(cache, old, a_minute_passes):
     cache.add(evict=True, max_repositories=1)
     cache.client.webhooks.add(cache.folder, old.served.url("refuses"), secret=SECRET)
-    with cache.node.running(cache.node.edge.dispatch.job()):
+    with cache.node.running(cache.node.edge.webhooks.dispatch.job()):
         assert cache.fetch("a")
-        eventually(lambda: cache.node.edge.states.reader(0).read(waiting_since))
+        eventually(lambda: cache.node.edge.replica.states.reader(0).read(waiting_since))
     a_minute_passes()
     assert cache.fetch("b")
     assert cache.stored() == "a"
@@ -302,7 +304,7 @@ def test_the_search_for_idle_repositories_scans_no_table(cache):
         return str(state.execute(f"EXPLAIN QUERY PLAN {statements[0]}").fetchall())
 
     cache.add(max_repositories=1)
-    found = cache.node.edge.states.reader(0).read(plan)
+    found = cache.node.edge.replica.states.reader(0).read(plan)
     assert "(path>? AND path<?)" in found
     assert "(kind=? AND scope=? AND name=?)" in found
 
@@ -351,13 +353,15 @@ def test_without_eviction_a_full_cache_serves_and_warns(cache, old, a_minute_pas
     assert cache.stored() == "a"
     assert not cache.fetch("not-among-only")
     assert "passed to the forge" in cache.warning()
-    eventually(lambda: cache.folder in edge.mirror_runner.troubled_paths)
+    eventually(lambda: cache.folder in edge.mirrors.runner.troubled_paths)
     for rule in {"max_file_bytes": 10**6}, {"require_signatures": True}:
         cache.client.rules.set(cache.folder, "release", **rule, replace=True)
         assert not any(map(cache.fetch, "ab"))
     cache.client.rules.set(cache.folder, "*", max_repositories=9, replace=True)
     monkeypatch.setattr(cache_space, "_TICK_S", 0.02)
-    with cache.node.running(edge.cache_space.job(lambda: edge.mirror_runner.troubled_paths)):
+    with cache.node.running(
+        edge.mirrors.cache_space.job(lambda: edge.mirrors.runner.troubled_paths)
+    ):
         eventually(lambda: not cache.warning())
 
 
@@ -391,7 +395,7 @@ def test_a_passed_fetch_leaves_neither_a_pack_nor_an_earlier_refusal(cache):
     cache.client.rules.set(cache.folder, "*", max_total_bytes=5000, replace=True)
     assert cache.fetch("a")
     assert not any(refused())
-    files = cache.node.edge.states.layout(1).quarantine.iterdir()
+    files = cache.node.edge.replica.states.layout(1).quarantine.iterdir()
     assert sum(file.stat().st_size for file in files) < 200_000
 
 

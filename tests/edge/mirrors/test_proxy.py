@@ -101,7 +101,7 @@ def proxy(edge, far, monkeypatch):
 
 
 def post(api, far):
-    sender = api.under_test.edge.webhook_sender
+    sender = api.under_test.edge.webhooks.sender
     api.under_test.do(sender.post(far.url("hook"), {"Signature": "signed"}, b"{}", PATIENCE_S))
 
 
@@ -120,14 +120,14 @@ def test_each_kind_of_call_passes_the_proxy(api, edge, client, far, proxy, work,
     assert connections() >= 2
     work.git("push", api.under_test.url(path), "main:copy")
     known = KnownFiles(are_checked=False, accepted_loss=b"", note_unchecked=AsyncMock())
-    view = do(edge.reads.open(path))
-    sent = do(edge.mirror_sender.send(view, Source(url), lambda _: True, False, known))
+    view = do(edge.replica.reads.open(path))
+    sent = do(edge.mirrors.sender.send(view, Source(url), lambda _: True, False, known))
     assert "serves no LFS" in sent.warning
     assert ("refs/heads/copy" in refs_in(bare), connections()) == (True, 3)  # list, push, LFS
     client.mirrors.add(f"{path}-2", url, "pull")
     assert connections()
     post(api, far)
-    assert do(edge.sender.get(far.url("hook"), PATIENCE_S, 10)) == b"fine"
+    assert do(edge.external.sender.get(far.url("hook"), PATIENCE_S, 10)) == b"fine"
     assert connections() == 2
 
 
@@ -177,7 +177,7 @@ def test_a_silent_address_is_passed_over(api, edge, far, proxy, monkeypatch, is_
         if sender == "import":
             assert manager.request("GET", far.url("hook")).data == b"fine"
         else:
-            api.under_test.do(edge.webhook_sender.post(far.url("hook"), {}, b"{}", 60))
+            api.under_test.do(edge.webhooks.sender.post(far.url("hook"), {}, b"{}", 60))
 
     assert time.monotonic() - began < 30, "it waited for the silent address"
     assert checked == [SILENT, "127.0.0.1"]

@@ -52,7 +52,7 @@ def stored(api, text):
         query = "SELECT count(*) FROM policies WHERE instr(scope || record, ?)"
         return state.execute(query, (text,)).fetchone()[0]
 
-    return api.under_test.do(api.under_test.edge.states.in_group(GROUP_DIRECTORY, count))
+    return api.under_test.do(api.under_test.edge.replica.states.in_group(GROUP_DIRECTORY, count))
 
 
 def arrives(old):
@@ -312,7 +312,7 @@ def test_errors_name_their_cause(old, client, cli):
 
 
 def test_an_unexpected_error_is_logged_and_stalls_no_other_mirror(api, old, monkeypatch, caplog):
-    mirrors, bad = api.under_test.edge.mirror_runner, f"{old.path}-bad"
+    mirrors, bad = api.under_test.edge.mirrors.runner, f"{old.path}-bad"
     waits = mirrors.permits.waits
     monkeypatch.setattr(mirrors.permits, "waits", lambda m: 1 / 0 if m.path == bad else waits(m))
     monkeypatch.setattr(runner, "counters", lambda *_: 1 / 0)
@@ -341,7 +341,7 @@ def test_it_runs_by_its_schedule_in_one_process(old, monkeypatch):
 def test_a_process_that_nobody_needs_ends(api, old, monkeypatch):
     monkeypatch.setattr(fetching, "_REUSED_S", 3600)
     old.follow()
-    process = api.under_test.edge.mirror_runner._spares._idle[-1][1].process
+    process = api.under_test.edge.mirrors.runner._spares._idle[-1][1].process
     with monkeypatch.context() as patch:
         patch.setattr(runner, "_SPARE_S", 0)
         eventually(lambda: process.returncode is not None, what="its end")
@@ -399,14 +399,14 @@ def test_a_credential_that_the_source_quotes_is_not_kept(old, client):
 def test_it_waits_in_a_new_timeline(api, old, monkeypatch):
     edge = api.under_test.edge
     old.follow()
-    restored = edge.owners.timeline() + 1
-    monkeypatch.setattr(edge.owners, "timeline", lambda: restored)
+    restored = edge.external.owners.timeline() + 1
+    monkeypatch.setattr(edge.external.owners, "timeline", lambda: restored)
     old.served.seen.clear()
     wait = arrives(old)
     assert "was restored or recovered" in old.status().waits
     eventually(lambda: old.path in finding(api), what="the finding")
     with monkeypatch.context() as patch:
-        patch.setattr(edge.outbound_policy, "is_rehearsal", True)
+        patch.setattr(edge.external.outbound_policy, "is_rehearsal", True)
         eventually(lambda: not finding(api), what="a rehearsal's health")
     assert old.served.seen == []
     old.client.mirrors.resume(old.path)
@@ -417,7 +417,7 @@ def test_a_superseded_site_mirrors_nothing(api, old, monkeypatch):
     old.follow()
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "condition", CoreCondition(superseded_by=2))
-        eventually(lambda: not api.under_test.edge.mirror_runner._turns, what="no schedule")
+        eventually(lambda: not api.under_test.edge.mirrors.runner._turns, what="no schedule")
         old.served.seen.clear()
         stub, new = MirrorServiceStub(api.channel), {"path": f"{old.path}2", "url": old.url}
         for method, request in {
@@ -464,8 +464,8 @@ def test_a_pause_keeps_the_mirror_of_all_but_a_purged_repository(api, old, clien
         command.delete_repository.repository_id = keys[-1]
         command.delete_repository.retention_ms = 1
         api.under_test.do(core.propose(1, command, 1))
-        api.under_test.do(api.under_test.edge.folders.free_leftover(path))
-    eventually(lambda: api.under_test.edge.mirror_runner._catalog.resting.keys() >= set(keys))
+        api.under_test.do(api.under_test.edge.mirrors.folders.free_leftover(path))
+    eventually(lambda: api.under_test.edge.mirrors.runner._catalog.resting.keys() >= set(keys))
     client.repositories.purge(keys[1])
     eventually(lambda: not stored(api, keys[1]), what="the sweep")
     assert stored(api, keys[0])
@@ -507,8 +507,8 @@ def test_idle_mirrors_load_no_evicted_repository(api, old, client, monkeypatch):
     client.mirrors.add(old.path, url, "push")
     old.synced()
     if not EVICTS:
-        monkeypatch.setattr(node.edge.loads, "is_on", True)
-    node.do(node.edge.reads.evict(1, client.repositories.get(old.path).repository_id, 10))
+        monkeypatch.setattr(node.edge.replica.loads, "is_on", True)
+    node.do(node.edge.replica.reads.evict(1, client.repositories.get(old.path).repository_id, 10))
     node.core.tier.requests.clear()
     assert [one.status.is_failing for one in client.mirrors.sync(old.path)] == [False, False]
     assert node.core.tier.requests == []
@@ -531,7 +531,7 @@ def test_mirrors_call_themselves_git(old, client):
 
 
 def turns(api, old):
-    every = list(api.under_test.edge.mirror_runner._turns.values())
+    every = list(api.under_test.edge.mirrors.runner._turns.values())
     own = [turn for turn in every if turn.mirror.path == old.path]
     eventually(lambda: not any(turn.is_running for turn in own), what="the ends of the runs")
     return own
@@ -558,7 +558,7 @@ def test_a_server_gets_its_pause_and_its_words_are_told(api, old, client):
 def test_a_busy_repository_is_pushed_at_a_pace(api, old, client, monkeypatch):
     monkeypatch.setattr(runner, "_BURST", 1)
     monkeypatch.setattr(runner, "_PUSH_PAUSE_S", 3600)
-    (copy, url), mirrors = empty_remote(old), api.under_test.edge.mirror_runner
+    (copy, url), mirrors = empty_remote(old), api.under_test.edge.mirrors.runner
     client.repositories.create(old.path)
     client.mirrors.add(old.path, url, "push")
     old.synced()

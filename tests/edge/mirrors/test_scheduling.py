@@ -18,7 +18,7 @@ from quorepo.storage.errors import OutcomeUnknown, Unavailable
 @pytest.fixture
 def tick(api, client, monkeypatch):
     """Runs one tick without a review. Returns the paths that it has read, and those that ran."""
-    mirrors, read, ran = api.under_test.edge.mirror_runner, set(), set()
+    mirrors, read, ran = api.under_test.edge.mirrors.runner, set(), set()
     waits = mirrors.permits.waits
 
     async def run(turn):
@@ -49,7 +49,7 @@ def add(api, client, *paths):
 
 def test_only_a_changed_mirror_is_read(api, client, team, tick):
     idle, old, new = (f"{team}/{name}" for name in ("idle", "old", "new"))
-    mirrors = api.under_test.edge.mirror_runner
+    mirrors = api.under_test.edge.mirrors.runner
     add(api, client, idle, old)
     assert tick() == ({idle, old}, {idle, old})
     client.repositories.create(f"{team}/unrelated")
@@ -71,7 +71,7 @@ def test_only_a_changed_mirror_is_read(api, client, team, tick):
 
 
 def test_the_review_of_rights_reaches_every_mirror(api, endpoint, team, tick, monkeypatch):
-    mirrors, paths = api.under_test.edge.mirror_runner, [f"{team}/{name}" for name in "abc"]
+    mirrors, paths = api.under_test.edge.mirrors.runner, [f"{team}/{name}" for name in "abc"]
     owner = add_user(api, "admin", f"{team}/")
     with quorepo.Client(endpoint, token=owner.token) as client:
         add(api, client, *paths)
@@ -91,7 +91,7 @@ async def unavailable(*_, **__):
 @pytest.fixture
 def running(api, client, team, tick, monkeypatch, tmp_path):
     """Starts a pull and a push that never end, and returns their tasks."""
-    mirrors, tasks = api.under_test.edge.mirror_runner, {}
+    mirrors, tasks = api.under_test.edge.mirrors.runner, {}
 
     async def run(turn):
         turn.due = time.monotonic() + 1000  # as if a change had started it early
@@ -112,7 +112,7 @@ def test_a_silent_core_ends_no_pull_and_only_postpones_a_push(api, tick, running
     edge, pull, push = api.under_test.edge, running[runner.PULL], running[runner.PUSH]
     with monkeypatch.context() as patch:
         patch.setattr(api.under_test.core, "status", unavailable)
-        patch.setattr(edge.outbound_policy, "_may_send_until", 0)
+        patch.setattr(edge.external.outbound_policy, "_may_send_until", 0)
         with pytest.raises(Unavailable):
             tick()
     assert (pull.cancelling(), push.cancelling()) == (0, 1)
@@ -126,7 +126,7 @@ def test_a_slow_write_of_the_runner_ends_no_run(api, tick, running, monkeypatch)
     async def sweep():
         raise OutcomeUnknown("the disk is slow")
 
-    monkeypatch.setattr(api.under_test.edge.mirror_runner, "_sweep", sweep)
+    monkeypatch.setattr(api.under_test.edge.mirrors.runner, "_sweep", sweep)
     with pytest.raises(OutcomeUnknown):
         tick()
     assert not any(task.cancelling() for task in running.values())

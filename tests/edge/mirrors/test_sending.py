@@ -50,8 +50,8 @@ class Pair:
 
     def send(self, url="", authorization="", overwrite=False):
         edge, to = self.node.edge, Source(url or self.url, authorization)
-        view = self.node.do(edge.reads.open(self.path))
-        sent = edge.mirror_sender.send(
+        view = self.node.do(edge.replica.reads.open(self.path))
+        sent = edge.mirrors.sender.send(
             view, to, lambda name: b"/local/" not in name, overwrite, CHECKED
         )
         try:
@@ -81,7 +81,7 @@ def pair(api, client, path, remote):
 def test_only_new_objects_of_chosen_refs_go(api, client, path, remote, object_format, monkeypatch):
     pair = Pair(api, client, path, remote, object_format)
     hiding = GitSection(hidden_refs=("refs/heads/hidden",))
-    monkeypatch.setattr(pair.node.edge.mirror_sender, "git", hiding)
+    monkeypatch.setattr(pair.node.edge.mirrors.sender, "git", hiding)
     git("-C", str(pair.bare), "config", "receive.unpackLimit", "1")
     pair.work.git("tag", "--annotate", "--message=release", "v1")
     pair.push("v1")
@@ -253,12 +253,12 @@ def test_an_unknown_outcome_at_another_quorepo_is_neither_success_nor_refusal(pa
 
 def test_a_mirror_to_itself_undoes_nothing(pair):
     node = pair.node
-    old = node.do(node.edge.reads.open(pair.path))
+    old = node.do(node.edge.replica.reads.open(pair.path))
     pair.work.commit("second")
     pair.push("main")
     itself = Source(f"http://{node.address}/{pair.path}", f"Bearer {TOKEN}")
     assert node.do(
-        node.edge.mirror_sender.send(old, itself, lambda _: True, True, CHECKED)
+        node.edge.mirrors.sender.send(old, itself, lambda _: True, True, CHECKED)
     ) == MirrorOutcome(are_files_checked=True)
 
 

@@ -44,12 +44,12 @@ def cold(server, pushed):
 
 
 def id_of(server, path):
-    return server.do(server.edge.reads.path_row(path)).repository_id
+    return server.do(server.edge.replica.reads.path_row(path)).repository_id
 
 
 def evict(server, path):
     server.settle()
-    server.do(server.edge.reads.evict(1, id_of(server, path), 10.0))
+    server.do(server.edge.replica.reads.evict(1, id_of(server, path), 10.0))
     assert not list(server.core.tier.layout.repository(id_of(server, path)).glob("objects/*/pack*"))
     server.core.tier.requests.clear()
 
@@ -95,7 +95,7 @@ def test_a_node_that_never_had_the_packs_loads_them_once_for_its_tags(tmp_path, 
         (server.core.tier.layout.repository(id_of(server, "a/b")) / "peeled").unlink()
     for loads in (1, 0):
         with running_edge(edge_config(tmp_path / "data")) as server:
-            server.edge.loads.is_on = True
+            server.edge.replica.loads.is_on = True
             assert refs_of(server.url("a/b"))["refs/tags/v1^{}"] == work.head()
             assert len(server.core.tier.requests) == loads
             evict(server, "a/b")
@@ -169,23 +169,23 @@ def test_a_lease_spares_the_core_and_only_used_leases_are_renewed(
         work.git("push", server.url(cold), "main")
     assert [len(one.digests) for one in tier.requests] == [1]
     server.settle()  # the work after a push uses the lease too
-    server.do(server.edge.loads.renew())
+    server.do(server.edge.replica.loads.renew())
     assert id_of(server, cold) in tier.renewals[-1].repository_ids
     tier.renewals.clear()
     refs_of(server.url(cold))
-    server.do(server.edge.loads.renew())
+    server.do(server.edge.replica.loads.renew())
     assert tier.renewals == []
 
 
 def test_the_lease_of_a_running_job_is_renewed_and_not_given_up(server, tier, cold, monkeypatch):
     monkeypatch.setattr(tier, "lease_ms", 300)
-    view, job = server.do(server.edge.reads.open(cold)), contextlib.AsyncExitStack()
-    server.do(job.enter_async_context(server.edge.workers.around(view.describe())))
+    view, job = server.do(server.edge.replica.reads.open(cold)), contextlib.AsyncExitStack()
+    server.do(job.enter_async_context(server.edge.pools.workers.around(view.describe())))
     eventually(
         lambda: sum(view.repository_id in one.repository_ids for one in tier.renewals) > 1,
         what="two renewals",
     )
-    assert server.do(server.edge.reads.evict(1, view.repository_id, 10.0)).why_kept
+    assert server.do(server.edge.replica.reads.evict(1, view.repository_id, 10.0)).why_kept
     server.do(job.aclose())
     evict(server, cold)
 
@@ -222,10 +222,10 @@ def test_a_failed_load_is_unavailable_with_its_cause(api, server, tier, work, co
 
 def test_a_request_whose_packs_are_evicted_loads_them_again(api, server, tier, cold, tmp_path):
     def lose_lease():
-        view = server.do(server.edge.reads.open(cold))
-        server.do(server.edge.loads.need(view.describe()))
+        view = server.do(server.edge.replica.reads.open(cold))
+        server.do(server.edge.replica.loads.need(view.describe()))
         tier.take_away(view.repository_id)
-        server.edge.reads.close_removed_packs()
+        server.edge.replica.reads.close_removed_packs()
 
     lose_lease()
     asked = commit_pb2.GetCommitRequest(repository=cold, commit=b"main")
@@ -278,7 +278,7 @@ def test_no_worker_keeps_the_space_of_an_evicted_pack(server, work, path, tmp_pa
 
     assert mapped()
     evict(server, path)
-    server.do(server.edge.workers.close_removed_packs())
+    server.do(server.edge.pools.workers.close_removed_packs())
     assert not mapped()
 
 
@@ -296,9 +296,13 @@ def test_a_write_that_exceeds_the_free_space_asks_for_evictions(
         if size_bytes and not asked():
             raise StorageFull("the disk of this node is full")
 
-    monkeypatch.setattr(server.edge.disk, "check_new", check_new)
+    monkeypatch.setattr(server.edge.replica.disk, "check_new", check_new)
     if write == "optimize":
-        server.do(server.edge.maintenance.optimize(cold, server.edge.origins.new("ada")))
+        server.do(
+            server.edge.maintenance.consolidation.optimize(
+                cold, server.edge.base.origins.new("ada")
+            )
+        )
     elif write == "separate fork":
         client.repositories.fork(cold, f"{cold}-copy", separate=True)
     elif write == "push":
@@ -316,7 +320,7 @@ def test_a_clone_whose_answer_needs_space_asks_for_evictions(
         if not any(request.room_bytes for request in tier.requests):
             raise StorageFull("the disk of this node is full")
 
-    monkeypatch.setattr(server.edge.fetches.fetch_cache, "_check_space", check_space)
+    monkeypatch.setattr(server.edge.fetch.fetches.fetch_cache, "_check_space", check_space)
     clone(server.url(cold), tmp_path / "copy", "--depth=1")
     assert sum(bool(request.room_bytes) for request in tier.requests) == 1
 
@@ -324,7 +328,7 @@ def test_a_clone_whose_answer_needs_space_asks_for_evictions(
 def test_an_lfs_file_that_is_evicted_before_it_is_open_is_loaded_again(
     server, tier, work, pushed, monkeypatch
 ):
-    lfs, loads = Lfs(server.address, pushed), server.edge.loads
+    lfs, loads = Lfs(server.address, pushed), server.edge.replica.loads
     lfs.upload(b"twice")
     need_lfs = loads.need_lfs
 

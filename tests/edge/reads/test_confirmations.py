@@ -124,10 +124,10 @@ def test_a_push_that_comes_late_or_has_lfs_confirms_again(server, count, work, p
 
 def test_a_far_node_keeps_its_rights_fresh_without_requests(server, count, monkeypatch):
     monkeypatch.setattr(confirmations, "_FAR_S", -1)
-    monkeypatch.setattr(server.edge.states.confirmations, "_near_until", 0.0)
+    monkeypatch.setattr(server.edge.replica.states.confirmations, "_near_until", 0.0)
     later = time.monotonic() + confirmations.FRESH_S
-    with server.running(server.edge.directory.job()):
-        eventually(lambda: server.edge.states.confirmations.fresh_until > later)
+    with server.running(server.edge.replica.directory.job()):
+        eventually(lambda: server.edge.replica.states.confirmations.fresh_until > later)
 
 
 def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, count, path):
@@ -141,12 +141,12 @@ def test_a_lagging_node_delays_only_the_repositories_that_it_lacks(api, server, 
             pool.submit(reading, api, large, TOKEN),
         ]
         try:
-            eventually(lambda: len(server.edge.guard.contexts) == 2)
+            eventually(lambda: len(server.edge.access.guard.contexts) == 2)
             assert "refs/heads/main" in git("ls-remote", server.url(path)).stdout
             assert reading(api, path, TOKEN) == "OK"
             assert reading(api, f"{path}-absent", TOKEN) == "NOT_FOUND"
             with pytest.raises(Unavailable, match=r"^the leader answers, but this node has not"):
-                server.do(server.edge.states.confirm(0.5))
+                server.do(server.edge.replica.states.confirm(0.5))
             assert not any(read.done() for read in waiting)
         finally:
             core.lag = None
@@ -158,7 +158,7 @@ def test_access_can_be_changed_while_a_node_copies_a_pack(api, server, endpoint,
     monkeypatch.setattr(
         server.core, "lag", core_pb2.GroupLag(repository_ids=lacked, is_copying=True)
     )
-    monkeypatch.setattr(server.edge.states.confirmations, "_applied_index", 0)
+    monkeypatch.setattr(server.edge.replica.states.confirmations, "_applied_index", 0)
     with quorepo.Client(endpoint, token=TOKEN, timeout_s=20) as client:
         for scope in (path, f"{path}/"):
             client.access.grant(user, "write", scope)
@@ -181,11 +181,11 @@ def test_a_rename_that_overtakes_a_push_shows_no_older_state(api, server, work, 
     work.commit("first")
     core.transactions_lost = 1  # this node gets the push later
     work.git("push", server.url(new), "main", check=False)
-    push, counter = core.commands[-1], server.do(server.edge.reads.open(new)).row.counter
+    push, counter = core.commands[-1], server.do(server.edge.replica.reads.open(new)).row.counter
 
     async def swap():
         for key, before, after in ((old_id, path, f"{path}-old"), (new_id, new, path)):
-            command = server.edge.origins.new("admin", None).command()
+            command = server.edge.base.origins.new("admin", None).command()
             change = command.rename_path
             change.repository_id, change.path, change.new_path = key, before, after
             change.tombstone = counter + 2
@@ -200,10 +200,10 @@ def test_a_rename_that_overtakes_a_push_shows_no_older_state(api, server, work, 
     def refs():
         if read == "git":
             return git("-c", "protocol.version=0", "ls-remote", server.url(path)).stdout
-        return str(list(server.do(server.edge.reads.open(path, consistency=read)).refs))
+        return str(list(server.do(server.edge.replica.reads.open(path, consistency=read)).refs))
 
     earlier = next(one for one in reversed(core.commands) if one.HasField("create_repository"))
-    index = server.do(server.edge.states.applied())[1]
+    index = server.do(server.edge.replica.states.applied())[1]
     core.lag = core_pb2.GroupLag(repository_ids=[old_id], is_copying=True)
     with ThreadPoolExecutor() as pool:
         try:

@@ -261,7 +261,7 @@ def test_reads_of_large_objects_stay_small_and_give_the_same_results(
 
 
 async def erased(edge):
-    edge.memory.erase()
+    edge.base.memory.erase()
 
 
 def test_changes_and_background_jobs_read_no_large_object(
@@ -318,7 +318,7 @@ def test_endless_or_deep_folders_are_listed_by_workers(api, client, tmp_path, me
 def test_a_batch_in_a_wide_folder_needs_one_job(api, client, tmp_path, monkeypatch):
     lower_bounds(monkeypatch)
     pushed(client, tmp_path, "batch", Shape(files=3000))
-    jobs = api.under_test.edge.metrics.queries.labels("excerpt", "worker")._value
+    jobs = api.under_test.edge.base.metrics.queries.labels("excerpt", "worker")._value
     before, paths = jobs.get(), [b"new/sample-%08d.json" % n for n in range(2800, 3100)]
 
     blobs = list(client.blobs.batch("batch", paths, "main"))
@@ -379,7 +379,7 @@ def test_many_refs_are_loaded_as_a_long_read_and_sent_in_parts(api, client, tmp_
     monkeypatch.setattr(reply, "_PART_BYTES", 1000)
     for module in (reply, smart_http):
         monkeypatch.setattr(module, "WRITTEN_AT_ONCE_BYTES_MAX", 1000)
-    long_reads = node.edge.metrics.queries.labels("long_read", "edge")._value
+    long_reads = node.edge.base.metrics.queries.labels("long_read", "edge")._value
     before = long_reads.get()
 
     client.repositories.fork("mirror", "mirror-fork")
@@ -395,7 +395,7 @@ def test_a_clone_of_300_000_refs_is_allowed_and_is_a_long_read(api, client, tmp_
     pushed(client, tmp_path, "gerrit", Shape(refs=300))
     refs = refs_of(node.url("gerrit"))
     tips = [oid for name, oid in refs.items() if name.startswith("refs/heads/pull/")]
-    long_reads = node.edge.metrics.queries.labels("long_read", "edge")._value
+    long_reads = node.edge.base.metrics.queries.labels("long_read", "edge")._value
     before = long_reads.get()
 
     def cloned(wants):
@@ -413,10 +413,10 @@ def test_pushes_of_very_many_refs_take_turns(api, client, tmp_path, monkeypatch)
     turn = contextlib.AsyncExitStack()
 
     with ThreadPoolExecutor(1) as threads:
-        node.do(turn.enter_async_context(node.edge.push_slots.turn_for_many_refs()))
+        node.do(turn.enter_async_context(node.edge.pools.push_slots.turn_for_many_refs()))
         try:
             large = threads.submit(push_huge, client, "turns", *made)
-            line = node.edge.push_slots._turns._line
+            line = node.edge.pools.push_slots._turns._line
             eventually(lambda: line.length or large.done(), what="the large push waits")
             pushed(client, tmp_path, "no-turn", Shape(refs=50))
             assert not large.done()

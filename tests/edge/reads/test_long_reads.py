@@ -21,7 +21,7 @@ from quorepo.storage.packs.read_budget import (
 
 @pytest.fixture
 def states(api):
-    return api.under_test.edge.states
+    return api.under_test.edge.replica.states
 
 
 def test_long_reads_take_turns_and_leave_the_threads_to_short_ones(api, states):
@@ -85,9 +85,9 @@ class LongRead:
         self._task = asyncio.create_task(self._request(edge, user, repository))
 
     async def _request(self, edge, user, repository):
-        with RequestContext(edge.guard, Identity(user)) as ctx:
+        with RequestContext(edge.access.guard, Identity(user)) as ctx:
             ctx.name_repository(repository)
-            return await edge.states.in_thread(self._read)
+            return await edge.replica.states.in_thread(self._read)
 
     def _read(self):
         require_long_read()
@@ -111,7 +111,7 @@ class LongRead:
 def start(api):
     """Returns a function that starts a `LongRead`, and waits until it runs or is queued."""
     node, reads = api.under_test, []
-    restarts = node.edge.metrics.queries.labels("long_read", "edge")._value
+    restarts = node.edge.base.metrics.queries.labels("long_read", "edge")._value
 
     async def create(*arguments):
         return LongRead(node.edge, *arguments)

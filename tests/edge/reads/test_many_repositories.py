@@ -16,7 +16,8 @@ from support.repositories.huge_shapes import push_huge
 from support.repositories.packing import PackWriter, object_id
 
 import quorepo
-from quorepo.rpc.edge.wiring.read_path import ReadPath
+from quorepo.rpc.edge.memory_caches import MemoryCaches
+from quorepo.rpc.edge.wiring import base
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 COMMITS = 300  # which take about 150 kB once they are parsed
@@ -77,7 +78,7 @@ def edge_with_caches(fraction, folder):
     """Yields an edge whose caches have this fraction of their size, and a client."""
     limits = {"fetch_cache_bytes_max": 100_000, "fetch_replies_bytes_max": 10_000}
     with (
-        mock.patch.object(ReadPath, "cache_fraction", fraction),
+        mock.patch.object(base, "MemoryCaches", return_value=MemoryCaches(fraction)),
         serving_api(folder / "data", limits=limits) as api,
         quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as client,
     ):
@@ -116,10 +117,10 @@ def test_packs_are_closed_if_they_grow_after_they_were_opened(tmp_path):
         for path in paths:
             push(client, path)
             client.commits.get(path, "main")
-        assert node.edge.pack_cache.open_packs == len(paths)
+        assert node.edge.replica.pack_cache.open_packs == len(paths)
 
         for path in paths:
             assert client.commits.is_ancestor(path, "main~1", "main")
 
         gc.collect()
-        assert node.edge.pack_cache.open_packs <= len(paths) // 2
+        assert node.edge.replica.pack_cache.open_packs <= len(paths) // 2

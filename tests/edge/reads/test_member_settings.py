@@ -33,7 +33,7 @@ def save(server, saved):
 
 def member_has(server, **safeguards):
     save(server, MemberSafeguards(members={"n2": Safeguards(**safeguards)}))
-    server.do(server.edge.member_settings.refresh())
+    server.do(server.edge.base.member_settings.refresh())
 
 
 def test_a_ref_is_hidden_for_as_long_as_a_member_hides_it(server, work, path):
@@ -68,7 +68,7 @@ def test_no_history_is_cut_while_a_member_keeps_everything(server):
         return [one.cut_history for one in server.core.commands if one.HasField("cut_history")]
 
     member_has(server, history_retention_s=math.inf)
-    (job,) = server.edge.history_cuts.jobs()
+    (job,) = server.edge.maintenance.history_cuts.jobs()
     assert not cuts()
 
     member_has(server, history_retention_s=YEAR_S, prune_grace_s=2 * YEAR_S)
@@ -82,15 +82,15 @@ def test_a_joined_node_serves_no_refs_before_it_has_heard_a_member(server, work,
     work.commit("first")
     work.git("push", server.url(path), "HEAD:refs/internal/fix")
     save(server, MemberSafeguards(incomplete=True))
-    server.edge.member_settings.are_known = False
+    server.edge.base.member_settings.are_known = False
 
     with monkeypatch.context() as patch:
         patch.setattr(member_settings, "_WAIT_S_MAX", 0)
         with pytest.raises(Unavailable, match="has not learnt yet"):
-            server.do(server.edge.reads.open(path, consistency="local"))
+            server.do(server.edge.replica.reads.open(path, consistency="local"))
 
     async def read_while_it_learns():
-        reading = asyncio.create_task(server.edge.reads.open(path, consistency="local"))
+        reading = asyncio.create_task(server.edge.replica.reads.open(path, consistency="local"))
         await asyncio.sleep(0)
         save(server, MemberSafeguards(members={"n2": Safeguards(hidden_refs=["refs/internal"])}))
         return await reading

@@ -10,7 +10,10 @@ def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
 ):
     node = api.under_test
     job = readers_job(
-        node.core, node.edge.states, node.edge.guard.contexts, node.edge.fronts.readers
+        node.core,
+        node.edge.replica.states,
+        node.edge.access.guard.contexts,
+        node.edge.fronts.readers,
     )
     work.commit("first")
     work.git("push", node.url(path), "main")
@@ -36,7 +39,7 @@ def test_a_push_holds_its_revision_until_it_ends_and_a_watch_holds_none(
 
 def test_a_report_reads_the_state_only_after_a_change(api, work, path, monkeypatch):
     node = api.under_test
-    states = node.edge.states
+    states = node.edge.replica.states
     readers = Readers(states, [])
     monkeypatch.setattr(type(states), "change_number", 1)
     node.do(readers.report())

@@ -110,7 +110,7 @@ def own(tmp_path, work):
     """A repository on a node of its own, for what concerns a whole cluster."""
     with serving_api(tmp_path / "data") as api:
         node = api.under_test
-        node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+        node.edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
         with quorepo.Client(str(node.edge.config.listen.grpc), token=TOKEN) as client:
             yield Repo(api, client, work)
 
@@ -121,7 +121,7 @@ def open_past(endpoint, user, path):
 
 
 def begin_timeline(node):
-    command = node.edge.origins.new("admin").command()
+    command = node.edge.base.origins.new("admin").command()
     command.begin_timeline.number, command.begin_timeline.cause = 2, "restore"
     node.do(node.core.propose(1, command, 10))
 
@@ -129,7 +129,11 @@ def begin_timeline(node):
 def cut_history(node):
     node.core.ahead_ms += 400 * DAY_MS
     edge = node.edge
-    node.do(edge.history_cuts.cut(edge.origins.new("admin"), edge.clock.now_ms() - DAY_MS))
+    node.do(
+        edge.maintenance.history_cuts.cut(
+            edge.base.origins.new("admin"), edge.base.clock.now_ms() - DAY_MS
+        )
+    )
 
 
 def objects_in(clone):
@@ -247,7 +251,7 @@ def test_a_moment_that_is_not_over_is_refused(repo):
 def test_a_moment_that_was_shown_gets_no_later_change(own, oids):
     """Also when the clock of the next leader is behind."""
     own.node.core.ahead_ms += 60_000
-    now = datetime.fromtimestamp(own.node.edge.clock.now_ms() / 1000, UTC)
+    now = datetime.fromtimestamp(own.node.edge.base.clock.now_ms() / 1000, UTC)
     shown = own.refs(now.isoformat())
     own.node.core.ahead_ms -= 30_000
     own.set(MAIN, oids[1])
@@ -300,7 +304,7 @@ def test_a_time_in_the_trash_is_refused(repo, client):
 
 def test_a_cut_history_and_an_unrecorded_head_refuse_the_moment(own):
     own.refs("1.1")
-    old_entry = own.node.edge.origins.new("admin").command()  # without `keeps_former`
+    old_entry = own.node.edge.base.origins.new("admin").command()  # without `keeps_former`
     old_entry.set_head.repository_id = own.client.repositories.get(own.path).repository_id
     old_entry.set_head.branch = b"refs/heads/other"
     old_entry.set_head.any_old = True

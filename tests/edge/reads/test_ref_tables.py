@@ -50,7 +50,7 @@ def test_listed_refs_are_the_newest_ones_after_pushes_and_restarts(
                     work.git("push", "--quiet", "--force", url, *refs)
                 for version in (0, 2):
                     assert listed(server, "team/app", version) == expected(bare)
-                view = server.do(server.edge.reads.open("team/app"))
+                view = server.do(server.edge.replica.reads.open("team/app"))
                 assert view.refs[b"refs/heads/main"].hex() == oid
                 if restart:
                     # Nothing but the changes was read.

@@ -28,7 +28,7 @@ def many_branches(api: Api, work: WorkTree, path: str) -> str:
 def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
     api: Api, work: WorkTree, path: str, many_branches: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server, reads = api.under_test, api.under_test.edge.reads
+    server, reads = api.under_test, api.under_test.edge.replica.reads
     pack_rows, slow = [], []
 
     def packs_in(*arguments, read=by_key._packs_after):

@@ -22,7 +22,7 @@ def test_packs_stay_open_from_one_push_to_the_next_however_many_there_are(
     with serving_api(tmp_path / "data", limits={"open_packs_max": 8}) as api:
 
         def opened() -> list[int]:
-            view = api.under_test.do(api.under_test.edge.reads.open(path))
+            view = api.under_test.do(api.under_test.edge.replica.reads.open(path))
             return [pack.number for pack in view.packs.packs]
 
         push_many(api, work, path, 12)
@@ -43,18 +43,18 @@ def test_packs_of_repositories_that_were_used_long_ago_close(
         for number in range(60):
             url = api.under_test.url(f"{path}-{number}")
             work.git("push", "--quiet", url, "HEAD:refs/heads/main")
-            assert api.under_test.do(edge.reads.open(f"{path}-{number}")).packs.packs
+            assert api.under_test.do(edge.replica.reads.open(f"{path}-{number}")).packs.packs
         gc.collect()
         # Eight are kept by the cache of packs, and four times as many by pictures.
-        assert 1 <= edge.pack_cache.open_packs <= 40
-        first = api.under_test.do(edge.reads.open(f"{path}-0"))
+        assert 1 <= edge.replica.pack_cache.open_packs <= 40
+        first = api.under_test.do(edge.replica.reads.open(f"{path}-0"))
         assert first.refs[b"refs/heads/main"] in first.packs
 
 
 def test_a_pack_that_was_healed_is_read_again(tmp_path: Path, work: WorkTree, path: str) -> None:
     """Readers of a repository that did not change kept to the damaged file that they had open."""
     with serving_api(tmp_path / "data") as api:
-        reads = api.under_test.edge.reads
+        reads = api.under_test.edge.replica.reads
         work.commit("first", {"large": random.Random(1).randbytes(40_000).hex()})
         work.git("push", "--quiet", api.under_test.url(path), "HEAD:refs/heads/main")
         blob = bytes.fromhex(work.git("rev-parse", "HEAD:large").stdout.strip())
@@ -76,7 +76,7 @@ def test_a_pack_that_was_healed_is_read_again(tmp_path: Path, work: WorkTree, pa
 
 
 def test_history_caches_are_bounded_by_size_and_not_by_a_few_repositories(api, client, pushed):
-    history = api.under_test.edge.history
+    history = api.under_test.edge.content.history
     paths = [f"{pushed}-{number}" for number in range(20)]
 
     def read_all():

@@ -72,14 +72,14 @@ def table_of(pushed):
 
 
 def observed(api, kind, phase):
-    registry = api.under_test.edge.metrics.registry
+    registry = api.under_test.edge.base.metrics.registry
     return registry.get_sample_value(f"quorepo_{kind}_phase_seconds_sum", {"phase": phase}) or 0
 
 
 @contextlib.contextmanager
 def worker_taken(server):
     """The only worker seems busy until a job has waited for DELAY_S. Gives the wait for that."""
-    pool = server.edge.workers
+    pool = server.edge.pools.workers
     worker = server.do(pool._acquire(""))
 
     async def release():
@@ -102,7 +102,7 @@ def test_a_push_tells_of_a_slow_callback_whether_or_not_it_is_refused(
     before_s = observed(api, "push", "callback"), observed(api, "push", "commit")
 
     def has_waited():
-        contexts = list(server.edge.guard.contexts)
+        contexts = list(server.edge.access.guard.contexts)
         return any(ctx.phases.seconds().get("callback", 0) >= DELAY_S for ctx in contexts)
 
     with serving_hook() as hook:
@@ -132,7 +132,7 @@ def test_each_push_of_a_shared_job_is_told_of_its_wait_for_the_worker(
     work.commit("first")
     assert not table_of(work.git("push", server.url(path), "main"))
     trees = [WorkTree(tmp_path / name, branch=name) for name in ("a", "b")]
-    batches = server.edge.verifier._batches
+    batches = server.edge.checks.verifier._batches
     start, held = batches._start, []
     monkeypatch.setattr(batches, "_start", held.append)
     with ThreadPoolExecutor() as threads, worker_taken(server) as job_waits:
@@ -143,7 +143,7 @@ def test_each_push_of_a_shared_job_is_told_of_its_wait_for_the_worker(
         monkeypatch.undo()
         server.loop.call_soon_threadsafe(start, held[0])
         job_waits()
-        assert server.edge.workers.queued == 1
+        assert server.edge.pools.workers.queued == 1
     for line in lines(2, having="queue", path=path, outcome="applied"):
         assert line["phases"]["queue"] >= DELAY_S
     assert observed(api, "push", "queue") >= 2 * DELAY_S
@@ -197,7 +197,7 @@ def test_a_watch_is_never_slow(api, caplog):
     caplog.set_level(logging.INFO)
     request = event_pb2.WatchRequest()
     watch = api.events.Watch(request, metadata=(("authorization", f"Bearer {TOKEN}"),))
-    contexts = api.under_test.edge.guard.contexts
+    contexts = api.under_test.edge.access.guard.contexts
     eventually(lambda: any(ctx.phases.current == "idle" for ctx in list(contexts)))
     watch.cancel()
     eventually(lambda: not contexts)

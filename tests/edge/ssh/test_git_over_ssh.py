@@ -163,7 +163,7 @@ def test_clients_that_leave_or_take_nothing_end_the_work_for_them(
     request += encode(f"want {work.head()}".encode()) + encode(b"done") + FLUSH
     command = [*ssh_command(ssh.keys["read"], "SetEnv=GIT_PROTOCOL=version=2"), "-p", ssh.port,
                "git@127.0.0.1", f"git-upload-pack '/{path}'"]  # fmt: skip
-    errors = ssh.server.edge.metrics.errors.labels(QuorepoError.reason)
+    errors = ssh.server.edge.base.metrics.errors.labels(QuorepoError.reason)
     before = errors._value.get()
     clients = [subprocess.Popen(command, stdin=PIPE, stdout=PIPE) for _ in range(2)]
     for client in clients:

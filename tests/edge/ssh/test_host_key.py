@@ -128,7 +128,7 @@ def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
     nodes = {}
     for name, config in configs.items():
         with running_edge(config) as running:
-            nodes[name] = running.edge.node_reports
+            nodes[name] = running.edge.health.node_reports
 
     def problems(node, report):
         status = cluster_pb2.GetStatusResponse(nodes=[{"name": "n1"}, {"name": "n2"}])

@@ -147,7 +147,7 @@ def test_an_upload_session_that_began_before_a_drain_finishes(ssh, path, monkeyp
     argv = [*ssh_command(ssh.keys["write"]), "-p", ssh.port, "git@127.0.0.1", command]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as begun:
         assert begun.stdout.read(1), "the greeting"
-        monkeypatch.setattr(edge.push_slots, "drained", True)
+        monkeypatch.setattr(edge.pools.push_slots, "drained", True)
         assert "drained" in session(ssh, "write", path, "upload", batch())[0]
 
         answers, _ = begun.communicate(ask("version 1") + batch() + put() + ask("quit"), 240)

@@ -32,7 +32,7 @@ class Stored:
 
     def __init__(self, server, work, path, kind, size=LARGE_BYTES):
         self.server, self.path, self.content = server, path, os.urandom(size)
-        self.layout = server.edge.states.layout(1)
+        self.layout = server.edge.replica.states.layout(1)
         self.raw = f"/{path}.git/raw/main/file"
 
         if kind == "lfs":
@@ -50,7 +50,7 @@ class Stored:
         if self.is_lfs:
             stored = self.layout.lfs_path(oid(self.content))
         else:
-            view = self.server.do(self.server.edge.reads.open(self.path))
+            view = self.server.do(self.server.edge.replica.reads.open(self.path))
             stored = self.layout.pack_paths(view.repository_id, view.pack_rows[0].digest)[0]
 
         before = stored.stat()

@@ -54,16 +54,17 @@ def test_the_page_refreshes_itself_until_it_is_paused(api):
 def test_many_tabs_ask_the_other_nodes_once(api, monkeypatch):
     edge, asked = api.under_test.edge, []
     browser = signed_in(api, add_user(api, "admin").token)
-    api.under_test.do(edge.health_watch.check())
-    of_cluster = edge.activity.of_cluster
+    api.under_test.do(edge.health.health_watch.check())
+    of_cluster = edge.health.activity.of_cluster
 
     async def counted(authorization):
         asked.append(authorization)
         return await of_cluster(authorization)
 
     monkeypatch.setattr("quorepo.rpc.edge.web.cluster_page._ACTIVITY_KEPT_S", 3600)
-    monkeypatch.setattr(edge.activity, "of_cluster", counted)
-    monkeypatch.setattr(edge.cluster_status, "take", asyncio.Event().wait)  # would never answer
+    monkeypatch.setattr(edge.health.activity, "of_cluster", counted)
+    # Would never answer.
+    monkeypatch.setattr(edge.health.cluster_status, "take", asyncio.Event().wait)
     assert [browser.get(PAGE).status for _ in range(5)] == [200] * 5
     assert len(asked) == 1
 

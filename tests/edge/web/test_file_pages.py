@@ -194,7 +194,7 @@ def test_a_fault_of_a_worker_is_logged_as_an_error(api, get, monkeypatch, caplog
     async def fail(*_given):
         raise WorkerBug("KeyError")
 
-    monkeypatch.setattr(api.under_test.edge.history, "ask", fail)
+    monkeypatch.setattr(api.under_test.edge.content.history, "ask", fail)
     get("blob/main/.gitmodules")
     assert ("ERROR", "optional part of a page omitted") in [
         (r.levelname, r.msg) for r in caplog.records
@@ -238,7 +238,7 @@ def test_slow_outsiders_shut_out_neither_users_nor_other_addresses(api, work, pa
         monkeypatch.setattr(read_slots, "_WAIT_S", 0)
         refused = ask("127.0.0.1", url).getresponse()
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
-        assert b'busy_refusals_total{limit="pages"} 1' in server.edge.metrics.text()
+        assert b'busy_refusals_total{limit="pages"} 1' in server.edge.base.metrics.text()
         shown = Browser(server.address).get(url, {"Authorization": f"Bearer {TOKEN}"})
     assert zipfile.ZipFile(io.BytesIO(shown.body)).namelist()[-1].endswith("-日本/a")
 
@@ -447,7 +447,7 @@ def test_pointers_are_given_on_request(get):
 
 
 def test_no_archive_is_built_for_head_or_a_known_etag(api, get):
-    built = api.under_test.edge.metrics.queries.labels("archive", "worker")._value
+    built = api.under_test.edge.base.metrics.queries.labels("archive", "worker")._value
     before, tag = built.get(), get("archive/main.zip", method="HEAD").headers["ETag"]
     assert get("archive/main.zip", headers={"If-None-Match": tag}).status == 304
     assert built.get() == before

@@ -81,9 +81,9 @@ def test_a_session_says_that_its_token_was_revoked(api, outsider, path):
 
 
 def test_a_session_says_that_it_has_expired(api, outsider, monkeypatch):
-    long_ago_ms = api.under_test.edge.directory.now_ms() - LIFE_S * 1000
+    long_ago_ms = api.under_test.edge.replica.directory.now_ms() - LIFE_S * 1000
     with monkeypatch.context() as patch:
-        patch.setattr(api.under_test.edge.directory, "now_ms", lambda: long_ago_ms)
+        patch.setattr(api.under_test.edge.replica.directory, "now_ms", lambda: long_ago_ms)
         cookie = outsider.post("/-/sign-in", token=TOKEN).headers["Set-Cookie"]
     assert int(re.search(r"Max-Age=(\d+)", cookie)[1]) > LIFE_S
     assert "has ended. Sign in again with the same token" in outsider.get("/-/sign-in").words()
@@ -94,7 +94,7 @@ def test_a_session_says_that_it_has_expired(api, outsider, monkeypatch):
 
 def test_only_a_wrong_credential_counts_as_an_error(api, outsider, path):
     def counted() -> float:
-        registry = api.under_test.edge.metrics.registry
+        registry = api.under_test.edge.base.metrics.registry
         return registry.get_sample_value("quorepo_edge_errors_total", {"reason": "UNAUTHENTICATED"})
 
     before, target = counted(), f"/{path}.git/raw/main/a"

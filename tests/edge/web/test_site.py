@@ -207,7 +207,9 @@ def test_an_error_page_names_its_cause_and_no_more(api, admin, public, monkeypat
     shown = admin.get(f"/{public}.git/echo")
     assert (shown.status, "no leader" in shown.text) == (503, True)
     monkeypatch.undo()
-    eventually(lambda: not api.under_test.edge.directory.is_cut_off, what="the majority is back")
+    eventually(
+        lambda: not api.under_test.edge.replica.directory.is_cut_off, what="the majority is back"
+    )
 
 
 def test_a_long_search_continues_on_the_next_page(api, admin, team, monkeypatch):

@@ -50,7 +50,7 @@ def site(tmp_path_factory) -> Iterator[SimpleNamespace]:
             "reader": TokenDigest.of(READER, "read"),
             "writer": TokenDigest.of(WRITER, "write"),
         }
-        edge.edge.users_file.users = FileUsers({"admin": TOKEN, **tokens})
+        edge.edge.base.users_file.users = FileUsers({"admin": TOKEN, **tokens})
         work, url = WorkTree(folder / "work"), edge.url("team/app")
         old, ids = work.commit("old"), {}
         main = work.commit("public")

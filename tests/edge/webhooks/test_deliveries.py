@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import operator
 import re
 import socket
 import subprocess
@@ -60,7 +61,7 @@ def api(tmp_path_factory):
 
 @contextlib.contextmanager
 def delivering(api):
-    with api.under_test.running(api.under_test.edge.dispatch.job()):
+    with api.under_test.running(api.under_test.edge.webhooks.dispatch.job()):
         yield
     for each in LISTENING:
         each.settle()
@@ -93,7 +94,7 @@ def names(requests):
 
 
 def rows(api, table):
-    query, directory = f"SELECT * FROM {table}", api.under_test.edge.directory
+    query, directory = f"SELECT * FROM {table}", api.under_test.edge.replica.directory
     return api.under_test.do(directory.many_rows(lambda state: state.execute(query).fetchall()))
 
 
@@ -162,10 +163,10 @@ def add(endpoint):
 @pytest.mark.parametrize(
     ("part", "call", "error"),
     [
-        ("states", "confirm", Unavailable),
-        ("core", "status", Unavailable),
-        ("access_changes", "propose", OutcomeUnknown),
-        ("webhook_pages", "erased", Unavailable),
+        ("replica.states", "confirm", Unavailable),
+        ("base.core", "status", Unavailable),
+        ("access.access_changes", "propose", OutcomeUnknown),
+        ("webhooks.pages", "erased", Unavailable),
     ],
 )
 def test_a_passing_fault_repeats_no_acknowledged_event(
@@ -188,7 +189,7 @@ def test_a_passing_fault_repeats_no_acknowledged_event(
     with delivering(api):
         until(lambda: len(saved()) == 3)
         with monkeypatch.context() as patch:
-            patch.setattr(getattr(api.under_test.edge, part), call, fail)
+            patch.setattr(operator.attrgetter(part)(api.under_test.edge), call, fail)
             if call == "erased":
                 push(f"{team}/app", "b3")
             until(lambda: len(faults) >= 3)
@@ -201,7 +202,7 @@ def test_a_passing_fault_repeats_no_acknowledged_event(
 def test_progress_that_could_not_be_saved_is_saved_later(
     api, client, team, receiver, push, monkeypatch
 ):
-    changes, failed = api.under_test.edge.access_changes, []
+    changes, failed = api.under_test.edge.access.access_changes, []
     propose = changes.propose
 
     async def fail_once(change, *more):
@@ -233,17 +234,17 @@ def test_a_leader_that_is_cut_off_stops_sending(api, client, team, receiver, pus
         return await status(*arguments, **options)
 
     def is_paused():
-        return edge.metrics.registry.get_sample_value("quorepo_webhooks_paused")
+        return edge.base.metrics.registry.get_sample_value("quorepo_webhooks_paused")
 
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
     receiver.status = lambda _: 503
     push(f"{team}/app", "main")
-    posts, post = [], edge.webhook_sender.post
-    monkeypatch.setattr(edge.webhook_sender, "post", lambda *it: posts.append(it) or post(*it))
+    posts, post = [], edge.webhooks.sender.post
+    monkeypatch.setattr(edge.webhooks.sender, "post", lambda *it: posts.append(it) or post(*it))
     monkeypatch.setattr(core, "status", counted)
     with delivering(api):
         receiver.wait(1, 503)
-        monkeypatch.setattr(edge.states, "confirm", hang)
+        monkeypatch.setattr(edge.replica.states, "confirm", hang)
         until(lambda: is_cut_off.is_set() and is_paused())
         before = len(posts)
         checks.clear()
@@ -424,10 +425,10 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     revoke(api, added.owner, f"{team}/")
     push(f"{team}/app", "late")
     with delivering(api):
-        [finding] = until(lambda: api.under_test.edge.dispatch.stuck)
+        [finding] = until(lambda: api.under_test.edge.webhooks.dispatch.stuck)
     edge, status = api.under_test.edge, GetStatusResponse()
     status.nodes.add(name=edge.config.node.name, reachable=True, member="voter")
-    edge.node_reports.add_reports(status.nodes, CoreStatus())
+    edge.health.node_reports.add_reports(status.nodes, CoreStatus())
     assert "webhook_stuck" in {problem.kind for problem in assess(status).problems}
     assert team not in str(status)  # the cluster page shows this one
     assert added.id in finding
@@ -441,7 +442,7 @@ def test_a_webhook_stops_with_its_owners_right(api, client, endpoint, team, rece
     assert (taken_over.id, taken_over.owner) == (added.id, "admin")
     with delivering(api):
         assert names(receiver.wait(1)) == ["late"]
-        until(lambda: not edge.dispatch.stuck)
+        until(lambda: not edge.webhooks.dispatch.stuck)
 
 
 def test_a_deletion_uncovers_no_event(api, client, endpoint, team, receiver, push):
@@ -551,13 +552,13 @@ def test_a_superseded_site_sends_nothing(api, client, team, receiver, push, monk
     edge = api.under_test.edge
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET)
     push(f"{team}/app", "late")
-    asked, reason = [], edge.outbound_policy.reason
+    asked, reason = [], edge.external.outbound_policy.reason
 
     async def counted():
         asked.append(await reason())
         return asked[-1]
 
-    monkeypatch.setattr(edge.outbound_policy, "reason", counted)
+    monkeypatch.setattr(edge.external.outbound_policy, "reason", counted)
     monkeypatch.setattr(api.under_test.core, "condition", CoreCondition(superseded_by=2))
     until(lambda: api.under_test.do(reason()))
     with delivering(api):
@@ -600,7 +601,7 @@ def test_a_mirrors_changes_and_a_fork_are_told(api, client, team, receiver, work
     client.webhooks.add(f"{team}/", receiver.url, secret=SECRET, events=["push", "repository"])
     with (
         backend(tmp_path / "served") as source,
-        api.under_test.running(api.under_test.edge.mirror_runner.job()),
+        api.under_test.running(api.under_test.edge.mirrors.runner.job()),
         delivering(api),
     ):
         client.mirrors.add(f"{team}/app", source.url("app.git"), "pull")
@@ -660,7 +661,9 @@ def test_a_deletion_that_ends_the_owners_grant_is_no_finding(
     with delivering(api):
         until(lambda: "webhook cursor" in [row[0] for row in rows(api, "policies")])
     assert [(each.id, each.problem) for each in client.webhooks.list()] == [(added.id, "")]
-    assert not api.under_test.do(api.under_test.edge.directory.many_rows(records.waiting_since))
+    assert not api.under_test.do(
+        api.under_test.edge.replica.directory.many_rows(records.waiting_since)
+    )
 
 
 def test_a_purge_takes_the_webhook_the_listed_refs_and_the_waiting_ones(
@@ -773,22 +776,23 @@ def test_a_regular_cut_waits_and_a_forced_one_is_reported(
         with delivering(api):
             until(lambda: client.webhooks.deliveries(folder) and client.webhooks.deliveries(path))
         api.under_test.core.ahead_ms = ahead_ms = 400 * DAY_MS
-        edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + ahead_ms
-        cut = edge.history_cuts.cut
-        api.under_test.do(cut(edge.origins.new("admin"), 0))  # cuts nothing, but moves the time
+        edge.base.clock.now_ms = lambda: time.time_ns() // 1_000_000 + ahead_ms
+        cut = edge.maintenance.history_cuts.cut
+        # Cuts nothing, but moves the time.
+        api.under_test.do(cut(edge.base.origins.new("admin"), 0))
 
         async def noted(*arguments):
             cuts.append(await cut(*arguments))
             return cuts[-1]
 
-        monkeypatch.setattr(edge.history_cuts, "cut", noted)
-        with api.under_test.running(*edge.history_cuts.jobs()):
+        monkeypatch.setattr(edge.maintenance.history_cuts, "cut", noted)
+        with api.under_test.running(*edge.maintenance.history_cuts.jobs()):
             assert until(lambda: cuts)[0][0] > 0
         receiver.status = lambda _: 202
         with delivering(api):
             assert names(receiver.wait(1)) == ["kept"]
             until(lambda: [d.state for d in client.webhooks.deliveries(folder)] == ["delivered"])
-        api.under_test.do(cut(edge.origins.new("admin"), 2**50))
+        api.under_test.do(cut(edge.base.origins.new("admin"), 2**50))
         with delivering(api):
             until(lambda: [d.state for d in client.webhooks.deliveries(path)] == ["lost"])
     assert ["a cut" in each.problem for each in client.webhooks.list(folder)] == [False, True]

@@ -37,7 +37,8 @@ def api(tmp_path_factory):
             callbacks={"allow_http": True, "allow_private": True},
             api={"watch_heartbeat_s": 0.1},
         ) as api:
-            states, confirm = api.under_test.edge.states, api.under_test.edge.states.confirm
+            states = api.under_test.edge.replica.states
+            confirm = api.under_test.edge.replica.states.confirm
             patch.setattr(states, "confirm", lambda *_: confirm(PATIENCE_S))
             yield api
 
@@ -54,7 +55,7 @@ def watch(api):
             return call
 
         yield start
-    eventually(lambda: not api.under_test.edge.guard.contexts)
+    eventually(lambda: not api.under_test.edge.access.guard.contexts)
 
 
 @pytest.fixture
@@ -83,7 +84,7 @@ def events(call, count=1):
 
 
 def head(api):
-    return api.under_test.do(api.under_test.edge.webhook_pages.stream()).cursor
+    return api.under_test.do(api.under_test.edge.webhooks.pages.stream()).cursor
 
 
 def pass_others(api, calls):
@@ -95,7 +96,7 @@ def pass_others(api, calls):
     for call in calls:
         while parsed((message := next(call)).cursor) != end:
             assert not message.HasField("event")
-    eventually(lambda: len(api.under_test.edge.guard._rechecks.held.keys_of) == len(calls))
+    eventually(lambda: len(api.under_test.edge.access.guard._rechecks.held.keys_of) == len(calls))
 
 
 def test_watchers_sleep_through_unrelated_changes_and_get_their_own(api, team, watch, spy):
@@ -107,7 +108,7 @@ def test_watchers_sleep_through_unrelated_changes_and_get_their_own(api, team, w
     grant(api, user.user, "read", "elsewhere/")
     pass_others(api, calls)
     assert not reads
-    assert not [ctx for _, ctx in reviews if ctx in api.under_test.edge.guard.contexts]
+    assert not [ctx for _, ctx in reviews if ctx in api.under_test.edge.access.guard.contexts]
     rename(api, path, f"{team}/new")
     assert [events(call)[0].new_path for call in calls] == [f"{team}/new"] * 3
     delete(api, f"{team}/new")
@@ -157,7 +158,7 @@ async def test_a_crowd_of_watches_opens_slowly_while_it_arrives_and_lets_other_u
 
 def test_a_reconnect_never_follows_another_repository(api, client, team):
     async def disconnect():
-        for ctx in list(api.under_test.edge.guard.contexts):
+        for ctx in list(api.under_test.edge.access.guard.contexts):
             ctx.end(Unavailable("this node is stopping", next_step="resume"))
 
     create(api, path := f"{team}/app")
@@ -190,7 +191,7 @@ def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypat
         users[3].token,
     ]
     pass_others(api, calls := [watch(token, repository=path) for token in tokens])
-    directory = api.under_test.edge.directory
+    directory = api.under_test.edge.replica.directory
     tomorrow_ms = directory.now_ms() + 86_400_000  # only the minted tokens have expired by then
     ends = [
         lambda: revoke(api, users[0].user, f"{team}/"),
@@ -211,7 +212,7 @@ def test_idle_watchers_end_with_their_rights(api, client, team, watch, monkeypat
 @pytest.mark.parametrize("source", ["file", "group"])
 def test_an_idle_watcher_ends_with_its_files_or_groups_right(api, client, team, watch, source):
     create(api, path := f"{team}/app")
-    file = api.under_test.edge.users_file
+    file = api.under_test.edge.base.users_file
     before = file.users
     if source == "file":
         token = "the-token-of-a-leaver"
@@ -266,7 +267,7 @@ def test_idle_webhooks_are_neither_reloaded_nor_checked(api, client, team, hooks
     edge = api.under_test.edge
     idle = {hooks.add(f"{team}/{number}/").id for number in range(3)}
     checks = spy(dispatch.Dispatch, "_check_owner")
-    with api.under_test.running(edge.dispatch.job()):
+    with api.under_test.running(edge.webhooks.dispatch.job()):
         eventually(lambda: len(checks) >= 2 * len(idle))  # the first round knows no index
         checks.clear()
         loads = spy(records, "saved")
@@ -277,27 +278,27 @@ def test_idle_webhooks_are_neither_reloaded_nor_checked(api, client, team, hooks
         eventually(lambda: client.webhooks.deliveries(f"{team}/task/"))
         assert idle.isdisjoint(name for _, keys in loads for _, name in keys)
         assert idle.isdisjoint(box.webhook.id for _, box, _ in checks)
-        assert not api.under_test.do(edge.directory.many_rows(records.notable_states))
+        assert not api.under_test.do(edge.replica.directory.many_rows(records.notable_states))
 
 
 def test_a_checkpoint_spares_idle_cursors_and_skips_no_event(api, client, team, hooks, monkeypatch):
     edge = api.under_test.edge
     keys = [(path, hooks.add(path).id) for path in (f"{team}/{number}/" for number in range(6))]
     monkeypatch.setattr(dispatch, "_IDLE_SAVED_MIN", 1)
-    plan = edge.dispatch._plan_idle_save
+    plan = edge.webhooks.dispatch._plan_idle_save
 
     def plan_once(routing):
         monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", 1e6)
         return plan(routing)
 
     def read(function):
-        return api.under_test.do(edge.states.in_group(0, function))
+        return api.under_test.do(edge.replica.states.in_group(0, function))
 
-    monkeypatch.setattr(edge.dispatch, "_plan_idle_save", plan_once)
-    hooks.status, early = lambda _: 503, api.under_test.do(edge.webhook_pages.stream())
+    monkeypatch.setattr(edge.webhooks.dispatch, "_plan_idle_save", plan_once)
+    hooks.status, early = lambda _: 503, api.under_test.do(edge.webhooks.pages.stream())
     create(api, f"{team}/late/late")
     create(api, f"{team}/5/waits")
-    with api.under_test.running(edge.dispatch.job()):
+    with api.under_test.running(edge.webhooks.dispatch.job()):
         eventually(lambda: client.webhooks.deliveries(f"{team}/5/"))
         monkeypatch.setattr(dispatch, "_IDLE_SAVE_S", 0)
         eventually(lambda: read(checkpoints.newest).cursor)
@@ -310,11 +311,11 @@ def test_a_checkpoint_spares_idle_cursors_and_skips_no_event(api, client, team, 
         return early
 
     with monkeypatch.context() as patch:  # a call that began before the checkpoint, and ends now
-        patch.setattr(edge.webhook_pages, "stream", slow_start)
+        patch.setattr(edge.webhooks.pages, "stream", slow_start)
         hooks.add(f"{team}/late/")
     create(api, f"{team}/3/meanwhile")
     hooks.settle()
     hooks.status = lambda _: 202
-    with api.under_test.running(edge.dispatch.job()):
+    with api.under_test.running(edge.webhooks.dispatch.job()):
         names = {each.body["repository"]["name"] for each in hooks.wait(3)}
     assert names == {"late", "waits", "meanwhile"}

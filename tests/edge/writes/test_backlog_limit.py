@@ -24,7 +24,7 @@ def api(tmp_path_factory):
 
 
 def apply(server, **body):
-    command = server.edge.origins.new("archiver").command()
+    command = server.edge.base.origins.new("archiver").command()
     command.MergeFrom(log_pb2.Command(**body))
     assert not server.do(server.core.propose(1, command, 5)).HasField("rejection")
 
@@ -63,7 +63,7 @@ def test_every_door_for_new_bytes_closes_at_the_limit_and_opens_again(api, clien
     client.repositories.delete("doomed")
     assert set(refs_of(url)) == {"HEAD", "refs/heads/main"}
 
-    names = [one.file.digest for one in server.edge.states.reader(1).read(backlog_after)]
+    names = [one.file.digest for one in server.edge.replica.states.reader(1).read(backlog_after)]
     apply(server, stored={"tier_id": b"tier", "epoch": 1, "names": names})
     lfs.upload(b"new")
     work.git("push", url, "main")

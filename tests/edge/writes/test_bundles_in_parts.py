@@ -97,7 +97,7 @@ def test_nobody_sees_a_part_of_it_at_its_path(api: Api, path: str, before: Befor
     seen: list[set[str]] = []
 
     async def look() -> None:
-        visible = api.under_test.edge.visible_repositories
+        visible = api.under_test.edge.access.visible_repositories
         rows, _ = await visible.readable_page(Identity("admin"), "", 1000, "")
         seen.append({at.path for at, _ in rows})
 
@@ -189,7 +189,7 @@ def test_a_pack_that_no_majority_takes_leaves_not_even_a_name(
     with pytest.raises(Refused, match="1 of 3"):
         create(api, path, bundle=b"# v2 git bundle\n" + lines + b"\n" + pack(blob_entry(large)))
     api.under_test.settle()
-    with closing(StateReader(api.under_test.edge.states.layout(0))) as directory:
+    with closing(StateReader(api.under_test.edge.replica.states.layout(0))) as directory:
         assert not directory.paths(prefix=STAGING_PREFIX)
 
 
@@ -224,7 +224,9 @@ def test_a_repository_that_came_to_the_path_meanwhile_is_not_touched(
 ) -> None:
     edge = api.under_test.edge
     before(
-        "rename_path", 1, lambda: edge.repositories.create(path, origin=edge.origins.new("other"))
+        "rename_path",
+        1,
+        lambda: edge.writes.repositories.create(path, origin=edge.base.origins.new("other")),
     )
     with pytest.raises(Refused, match="already exists; nothing was made"):
         create(api, path)

@@ -21,8 +21,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 @pytest.fixture
 def full(server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk of this edge has less free than its reserve, until the test ends."""
-    disk = DiskReserve(server.edge.config.node.data_dir, 2 * server.edge.disk.free_bytes())
-    monkeypatch.setattr(server.edge.disk, "__dict__", vars(disk))
+    disk = DiskReserve(server.edge.config.node.data_dir, 2 * server.edge.replica.disk.free_bytes())
+    monkeypatch.setattr(server.edge.replica.disk, "__dict__", vars(disk))
 
 
 def test_a_push_is_refused_by_name_and_nothing_is_changed(
@@ -66,7 +66,7 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
 
     shrinking = Shrinking(server.edge.config.node.data_dir, 1)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(server.edge.disk, "check_new", shrinking.check_new)
+        patch.setattr(server.edge.replica.disk, "check_new", shrinking.check_new)
         work.commit("large", {"large": os.urandom(5_000_000)})
         refused = work.git("push", server.url("disk/shrinks"), "main", check=False)
     assert refused.returncode != 0
@@ -86,4 +86,8 @@ def test_consolidation_waits_for_space(
         work.git("push", "--quiet", server.url("disk/packs"), "main")
     request.getfixturevalue("full")
     with pytest.raises(StorageFull, match=RESERVE_KEY):
-        server.do(server.edge.maintenance.optimize("disk/packs", server.edge.origins.new("admin")))
+        server.do(
+            server.edge.maintenance.consolidation.optimize(
+                "disk/packs", server.edge.base.origins.new("admin")
+            )
+        )

@@ -56,7 +56,9 @@ def create(server, path, object_format):
     edge, chosen = server.edge, object_format and ObjectFormat(object_format)
 
     async def make():
-        await edge.repositories.create(path, origin=edge.origins.new("admin"), object_format=chosen)
+        await edge.writes.repositories.create(
+            path, origin=edge.base.origins.new("admin"), object_format=chosen
+        )
 
     server.do(make())
 

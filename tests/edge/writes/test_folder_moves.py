@@ -56,7 +56,7 @@ def new():
 @pytest.fixture
 def before_entries(api, monkeypatch):
     """Calls a function in a thread with each of a move's commands, before it is proposed."""
-    core, lock = api.under_test.edge.folder_moves.core, asyncio.Lock()
+    core, lock = api.under_test.edge.base.core, asyncio.Lock()
     propose, hooks = core.propose, []
 
     async def hooked(group, command, *arguments, **named):
@@ -102,13 +102,13 @@ def rules(client, folder):
 
 def grants(api, folder):
     edge = api.under_test.edge
-    rows = edge.directory.many_rows(access.grants_below, folder, "", ("", ""), -1)
+    rows = edge.replica.directory.many_rows(access.grants_below, folder, "", ("", ""), -1)
     found = api.under_test.do(rows)
     return {(row.subject, path.removeprefix(folder), row.role) for row, path in found}
 
 
 def change(api, **kind):
-    proposal = api.under_test.edge.access_changes.propose(
+    proposal = api.under_test.edge.access.access_changes.propose(
         ChangeAccess(**kind), Origin.of_node("admin")
     )
     api.under_test.do(proposal)
@@ -116,7 +116,7 @@ def change(api, **kind):
 
 def bind(api, *repositories):
     """Stores a binding, and returns a function that reads its paths."""
-    issuer, directory = unique("ci"), api.under_test.edge.directory
+    issuer, directory = unique("ci"), api.under_test.edge.replica.directory
     change(api, set_issuer=SetIssuer(name=issuer, record=Issuer(name=issuer).SerializeToString()))
     record = Binding(name="b", repositories=repositories).SerializeToString()
     change(api, set_policy=SetPolicy(kind="binding", scope="/", name=f"{issuer}/b", record=record))
@@ -154,7 +154,7 @@ def test_folder_moves_with_its_settings(api, client, old, new):
     assert grants(api, new) == before
     assert [rule.path for rule in rules(client, new)] == [new, f"{new}sub/"]
     assert binding() == [f"{new}app", "other/"]
-    [callback] = callbacks_on(api.under_test.edge.directory, (f"{old}sub/", f"{new}sub/"))
+    [callback] = callbacks_on(api.under_test.edge.replica.directory, (f"{old}sub/", f"{new}sub/"))
     assert (callback.scope, callback.secret) == (f"{new}sub/", SECRET)
     assert not any([paths(client, old), rules(client, old), grants(api, old)])
     with pytest.raises(errors.NotFound):
@@ -185,7 +185,7 @@ def test_move_interrupted_at_every_step_protects_and_finishes(
             assert (failure.reason, failure.conclusion) == ("MOVE_UNFINISHED", "unknown")
             assert "nothing was changed" not in str(failure)
             assert failures < 30
-            app, lib = (api.under_test.edge.directory.paths_of(key)[0] for key in ids)
+            app, lib = (api.under_test.edge.replica.directory.paths_of(key)[0] for key in ids)
             assert not push_tag(api, app, user.token)[0]
             assert not can_fetch(api, lib, user.token)
 
@@ -382,7 +382,7 @@ def test_webhook_gets_each_event_once(
         receiver.status = lambda _: 503
         push(f"{old}app")
         before_entries(once(is_rename, lambda: push(f"{old}app")))
-        with edge.running(edge.edge.dispatch.job()):
+        with edge.running(edge.edge.webhooks.dispatch.job()):
             [failed, *_] = receiver.wait(1, 503)
             if is_sending:
                 client.repositories.rename(old, new)
@@ -399,7 +399,7 @@ def test_webhook_gets_each_event_once(
         client.webhooks.add(new, "", replaces=hook.id)
         client.repositories.create(f"{old}stranger")
         client.repositories.rename(f"{new}app", f"{new}last")
-        with edge.running(edge.edge.dispatch.job()):
+        with edge.running(edge.edge.webhooks.dispatch.job()):
             taken = receiver.wait(5)
             eventually(lambda: len(client.webhooks.deliveries(new)) >= 5)
         client.webhooks.remove(new, hook.id)
@@ -416,8 +416,14 @@ def test_webhook_that_is_moved_and_removed_between_two_reads_stops(api, client, 
 
     async def load():
         if not routings:
-            stream = await edge.webhook_pages.stream()
-            parts = edge.deliverer, edge.directory, edge.webhook_pages, None, edge.states
+            stream = await edge.webhooks.pages.stream()
+            parts = (
+                edge.webhooks.deliverer,
+                edge.replica.directory,
+                edge.webhooks.pages,
+                None,
+                edge.replica.states,
+            )
             routings.append(Routing(*parts, None, stream, None))
         await routings[0]._load_changes()
         return [key for key in routings[0].outboxes if hook.id in key]
@@ -464,7 +470,9 @@ def test_taking_other_repositories_former_paths_needs_an_option(client, old, new
 def test_history_names_both_folders_only_at_the_new_one(api, client, old, new):
     client.repositories.rename(old, new)
     query = "SELECT subject, scope, detail FROM access_history WHERE action = 'folder move set'"
-    rows = api.under_test.edge.directory.many_rows(lambda state: state.execute(query).fetchall())
+    rows = api.under_test.edge.replica.directory.many_rows(
+        lambda state: state.execute(query).fetchall()
+    )
     assert (old, new, "clearing") in map(tuple, api.under_test.do(rows))
 
 

@@ -39,7 +39,7 @@ def test_a_name_that_differs_from_another_only_in_case_is_created_with_a_warning
     assert "warning" not in work.git("push", server.url(mistyped), "main").stderr
     edge = server.edge
     for gone in (path, mistyped):
-        server.do(edge.repositories.delete(gone, origin=edge.origins.new("admin")))
+        server.do(edge.writes.repositories.delete(gone, origin=edge.base.origins.new("admin")))
     assert "warning" not in work.git("push", server.url(path), "main").stderr
 
 
@@ -286,7 +286,7 @@ def test_a_push_fails_clearly_if_its_repository_was_deleted_after_the_advertisem
 
     async def after_the_deletion(*arguments: object) -> object:
         monkeypatch.undo()
-        await edge.repositories.delete(path, origin=edge.origins.new("admin"))
+        await edge.writes.repositories.delete(path, origin=edge.base.origins.new("admin"))
         return await step(*arguments)
 
     monkeypatch.setattr(_Push, moment, after_the_deletion)
@@ -304,15 +304,15 @@ def test_a_deleted_repository_is_created_again_by_a_push(
     oid = work.commit("first")
     work.git("push", server.url(path), "main")
     edge = server.edge
-    old = server.do(edge.repositories.get(path)).repository_id
-    command = edge.origins.new("admin").command()
+    old = server.do(edge.writes.repositories.get(path)).repository_id
+    command = edge.base.origins.new("admin").command()
     command.delete_repository.repository_id = old
     server.core.apply(1, command)
     gone = git("ls-remote", server.url(path), check=False)
     assert "does not exist" in gone.stderr
     work.git("push", server.url(path), "main")
     assert refs_of(server.url(path))["refs/heads/main"] == oid
-    assert server.do(edge.repositories.get(path)).repository_id != old
+    assert server.do(edge.writes.repositories.get(path)).repository_id != old
 
 
 @pytest.mark.parametrize("bad", ["a//b", ".git/x", "a/b.lock", "a.git/b"])

@@ -64,7 +64,7 @@ class Paths:
         self.ended = threading.Event()
 
     def refs(self, path):
-        view = self.api.under_test.do(self.api.under_test.edge.reads.find(path))
+        view = self.api.under_test.do(self.api.under_test.edge.replica.reads.find(path))
         return view and len(view.refs)
 
     def create(self, path):
@@ -102,7 +102,9 @@ class Paths:
 
     def rename_to_reserved(self, path):
         server = self.api.under_test
-        server.do(server.edge.repositories.reservations.reserve(path, Origin.of_node("gone")))
+        server.do(
+            server.edge.writes.repositories.reservations.reserve(path, Origin.of_node("gone"))
+        )
         return self.rename(path)
 
 
@@ -217,7 +219,7 @@ def test_the_grants_of_an_interrupted_fork_pass_to_no_other_repository(api, rest
 
 def test_only_the_path_of_a_deleted_repository_is_released(api, client, path):
     server, paths = api.under_test, Paths(api, client)
-    repositories = server.edge.repositories
+    repositories = server.edge.writes.repositories
     reserved = server.do(
         repositories.reservations.reserve(f"{path}-new", Origin.of_node("creator"))
     )

@@ -210,7 +210,7 @@ def test_a_repository_that_is_deleted_between_two_parts_does_not_come_back(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     edge = api.under_test.edge
-    before(2, lambda: edge.repositories.delete(path, origin=edge.origins.new("admin")))
+    before(2, lambda: edge.writes.repositories.delete(path, origin=edge.base.origins.new("admin")))
     request_id, body = str(new_request_uuid()), commands(*CREATE_ALL) + PACK
     for _ in range(2):  # nor does a repeat bring it back
         told = push(api, path, body, request_id)
@@ -228,7 +228,7 @@ def test_a_push_that_is_verified_again_does_not_recreate_a_deleted_repository(
     api.call(api.repositories.CreateRepository, repository_pb2.CreateRepositoryRequest(path=path))
 
     async def delete_and_report_a_prune() -> None:
-        await edge.repositories.delete(path, origin=edge.origins.new("admin"))
+        await edge.writes.repositories.delete(path, origin=edge.base.origins.new("admin"))
         api.under_test.core.results.append(log_pb2.Result(rejection=REVERIFY))
 
     before(part, delete_and_report_a_prune)
@@ -313,8 +313,8 @@ def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
     other = b"other\n"
 
     async def take_names() -> None:
-        view = await api.under_test.edge.reads.open(path)
-        command = api.under_test.edge.origins.new("other").command()
+        view = await api.under_test.edge.replica.reads.open(path)
+        command = api.under_test.edge.base.origins.new("other").command()
         command.transaction.repository_id = view.repository_id
         for name in TAGS[:3]:
             command.transaction.ref_updates.add(

@@ -46,11 +46,11 @@ def api(tmp_path_factory):
         push={"create_on_push": True, "waiting_max": 3, "wait_s": 600},
     ) as api:
         yield api
-        assert (api.under_test.edge.push_slots.running, waiting(api.under_test)) == (0, 0)
+        assert (api.under_test.edge.pools.push_slots.running, waiting(api.under_test)) == (0, 0)
 
 
 def waiting(server):
-    return server.edge.push_slots.waiting
+    return server.edge.pools.push_slots.waiting
 
 
 def tag_push(name):
@@ -83,12 +83,12 @@ def test_128_pushes_of_one_user_at_once_are_all_taken(tmp_path, path):
 def test_a_waiting_push_is_not_read_and_shows_in_metrics_and_status(api, path, work):
     server = api.under_test
     oid = work.commit("large", {"noise": random.Random(1).randbytes(3_000_000)})
-    received = server.edge.metrics.bytes_received.labels("git-receive-pack")._value.get
+    received = server.edge.base.metrics.bytes_received.labels("git-receive-pack")._value.get
     before = received()
     with behind_a_flood(server, work.git, "push", server.url(path), "main") as pushed:
         assert server.uploads() == []
         assert received() - before < 1_000_000
-        assert b"quorepo_pushes_waiting 1.0" in server.edge.metrics.text()
+        assert b"quorepo_pushes_waiting 1.0" in server.edge.base.metrics.text()
         (node,) = api.call(api.cluster.GetStatus, cluster_pb2.GetStatusRequest()).nodes
         assert (node.serving.pushes_running, node.serving.pushes_waiting) == (1, 1)
     pushed.result()
@@ -121,8 +121,8 @@ def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
     edge, served = api.under_test.edge, []
 
     async def write(name):
-        with RequestContext(edge.guard, Identity(name[0])):
-            async with edge.push_slots.take():
+        with RequestContext(edge.access.guard, Identity(name[0])):
+            async with edge.pools.push_slots.take():
                 served.append(name)
                 await asyncio.sleep(0)
 
@@ -134,7 +134,7 @@ def test_users_take_turns_and_a_full_queue_keeps_a_place_for_others(api):
     assert isinstance(refusal, Unavailable)
     assert "3 pushes are queued (push.waiting_max); nothing was changed" in str(refusal)
     assert served == ["a1", "b1", "c1", "a2", "a3", "a4"]
-    assert b'busy_refusals_total{limit="push.waiting_max"} 1.0' in edge.metrics.text()
+    assert b'busy_refusals_total{limit="push.waiting_max"} 1.0' in edge.base.metrics.text()
 
 
 @contextlib.contextmanager
@@ -169,7 +169,7 @@ def test_the_newest_push_is_next_once_a_client_left_after_a_long_wait(api, path,
         clock.now_s = 8
 
     assert refs_of(server.url(path)) == {"refs/tags/first": blob_id(contents["newer"])}
-    assert b'queue_overtakes_total{queue="pushes"} 1.0' in server.edge.metrics.text()
+    assert b'queue_overtakes_total{queue="pushes"} 1.0' in server.edge.base.metrics.text()
 
 
 def test_a_client_that_leaves_gives_up_its_place(api, path):
@@ -215,7 +215,7 @@ def test_a_push_that_began_before_a_drain_finishes(tmp_path, path, work):
         server = api.under_test
         with behind_a_flood(server, work.git, "push", server.url(path), "main") as pushed:
             server.core.draining = True
-            eventually(lambda: server.edge.push_slots.drained)
+            eventually(lambda: server.edge.pools.push_slots.drained)
             assert "drained" in work.git("push", server.url(path), "main:new", check=False).stderr
         pushed.result()
         assert refs_of(server.url(path))["refs/heads/main"] == head
@@ -227,5 +227,5 @@ def test_a_stop_ends_the_wait_with_a_refusal(tmp_path, path, work):
         server = api.under_test
         arguments = ("push", server.url(path), "main")
         with behind_a_flood(server, work.git, *arguments, check=False) as pushed:
-            server.loop.call_soon_threadsafe(server.edge.stopping.set)
+            server.loop.call_soon_threadsafe(server.edge.base.stopping.set)
             assert "[remote rejected] main -> main (this node is shutting" in pushed.result().stderr

@@ -18,7 +18,7 @@ def push(server: EdgeUnderTest, work: WorkTree, path: str) -> Push:
     """Pushes, and tells which results were counted."""
 
     def results() -> dict[str, float]:
-        family = next(iter(server.edge.metrics.pushes.collect()))
+        family = next(iter(server.edge.base.metrics.pushes.collect()))
         return {s.labels["result"]: s.value for s in family.samples if s.name.endswith("_total")}
 
     def run(to: str = "refs/heads/main") -> dict[str, float]:
@@ -51,7 +51,7 @@ def test_a_push_to_a_full_disk_failed(
     def full(*_: object) -> None:
         raise StorageFull("the disk of this node is full")
 
-    monkeypatch.setattr(server.edge.disk, "check_new", full)
+    monkeypatch.setattr(server.edge.replica.disk, "check_new", full)
     assert push() == {"failed": 1}
 
 
@@ -61,7 +61,7 @@ def test_a_push_that_meets_a_bug_failed(
     async def broken(*_: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(server.edge.workers, "run", broken)
+    monkeypatch.setattr(server.edge.pools.workers, "run", broken)
     assert push() == {"failed": 1}
 
 
@@ -72,8 +72,8 @@ def test_a_push_that_the_log_did_not_answer_is_unknown(push: Push, server: EdgeU
 
 def test_a_push_to_a_drained_node_did_not_fail(push: Push, server: EdgeUnderTest) -> None:
     """An operator chose it, and must not be paged for it."""
-    server.edge.push_slots.drained = True
+    server.edge.pools.push_slots.drained = True
     try:
         assert push() == {"rejected": 1}
     finally:
-        server.edge.push_slots.drained = False
+        server.edge.pools.push_slots.drained = False

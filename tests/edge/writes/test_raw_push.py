@@ -57,20 +57,20 @@ def test_a_push_may_take_longer_than_requests_are_remembered(
 ) -> None:
     """After two hours of upload its request was refused as one that may have been done before."""
     edge = server.edge
-    clock_ms, hours = edge.clock.now_ms, 3
+    clock_ms, hours = edge.base.clock.now_ms, 3
     content = random.Random(1).randbytes(1 << 20)  # a smaller pack needs no file
     body = commands(f"{ZERO} {blob_id(content)} {TAG_REF}") + pack(blob_entry(content))
 
     def slowly() -> Iterator[bytes]:
         yield body[:-10]
         eventually(lambda: bool(server.uploads()), timeout_s=60, what="the pack is received")
-        edge.clock.now_ms = lambda: clock_ms() + hours * 3_600_000
+        edge.base.clock.now_ms = lambda: clock_ms() + hours * 3_600_000
         yield body[-10:]
 
     try:
         assert push(server, path, slowly()).report() == ["unpack ok", f"ok {TAG_REF}"]
     finally:
-        edge.clock.now_ms = clock_ms
+        edge.base.clock.now_ms = clock_ms
     assert server.core.commands[-1].first_seen_ms > clock_ms() + (hours - 1) * 3_600_000
 
 
@@ -104,8 +104,10 @@ def test_a_bad_pack_is_refused_and_leaves_no_trace(
     assert second == f"ng {TAG_REF} unpacker error: {cause}"
     assert answer.bands()[3].decode() == f"{cause}\n"
     assert not exists(server, path)
-    assert list(server.edge.states.layout(1).repositories.iterdir()) == [
-        p for p in server.edge.states.layout(1).repositories.iterdir() if p.name.endswith(".git")
+    assert list(server.edge.replica.states.layout(1).repositories.iterdir()) == [
+        p
+        for p in server.edge.replica.states.layout(1).repositories.iterdir()
+        if p.name.endswith(".git")
     ]
 
 
@@ -151,7 +153,7 @@ def test_a_ref_that_cannot_be_set_is_refused_and_the_others_go_on(
     assert report[1].startswith("ng refs/heads/main cannot update ref")
     assert report[2] == f"ok {TAG_REF}"
     assert report[3].startswith("ng refs/tags/missing missing necessary objects")
-    view = server.do(server.edge.reads.open(path))
+    view = server.do(server.edge.replica.reads.open(path))
     assert list(view.refs) == [TAG_REF.encode()]
 
 
@@ -277,14 +279,14 @@ def test_without_a_leader_a_push_that_began_fails_as_a_whole(
 def test_a_repository_deleted_meanwhile_is_told_per_ref(server: EdgeUnderTest, path: str) -> None:
     push(server, path, GOOD)
     edge = server.edge
-    view = server.do(edge.repositories.get(path))
+    view = server.do(edge.writes.repositories.get(path))
     server.core.hold = asyncio.Event()
     other = b"content of another blob\n"
     body = commands(f"{ZERO} {blob_id(other)} refs/tags/other") + pack(blob_entry(other))
 
     async def delete() -> None:
         await server.core.holding.wait()
-        command = edge.origins.new("admin").command()
+        command = edge.base.origins.new("admin").command()
         command.delete_repository.repository_id = view.repository_id
         server.core.apply(1, command)
         assert server.core.hold is not None
@@ -307,7 +309,7 @@ def test_an_unexpected_failure_is_reported_and_the_connection_kept(
     async def broken(*_: object) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(server.edge.workers, "run", broken)
+    monkeypatch.setattr(server.edge.pools.workers, "run", broken)
     answer = push(server, path, GOOD)
     assert answer.report()[0].startswith("unpack internal error")
     assert answer.report()[1].startswith(f"ng {TAG_REF} unpacker error: internal error")
@@ -347,7 +349,7 @@ def test_a_client_that_goes_away_while_a_worker_verifies_stops_the_push(
         finally:
             cancelled.set()
 
-    monkeypatch.setattr(server.edge.workers, "run", endless)
+    monkeypatch.setattr(server.edge.pools.workers, "run", endless)
     connection = _begin_push(server, path, len(GOOD))
     connection.sendall(GOOD)
     eventually(running.is_set, what="verification runs")
@@ -366,7 +368,7 @@ def test_a_client_that_goes_away_after_the_proposal_changes_nothing(
         eventually(server.core.holding.is_set, what="the transaction is proposed")
         connection.close()
         server.settle_requests()
-        text = server.edge.metrics.text()
+        text = server.edge.base.metrics.text()
         assert b'quorepo_pushes_total{result="abandoned"} 1.0' in text
         server.loop.call_soon_threadsafe(server.core.hold.set)
         eventually(lambda: exists(server, path), what="the transaction is applied")
@@ -379,7 +381,7 @@ def test_slow_verification_is_told_while_it_runs(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Progress after a second on side-band 2, and nothing for a client that wants quiet."""
-    run = server.edge.workers.run
+    run = server.edge.pools.workers.run
 
     async def slow(
         job: Job[Any], repository: Any, timeout_s: float, on_progress: Callable[[str], None]
@@ -388,7 +390,7 @@ def test_slow_verification_is_told_while_it_runs(
         await asyncio.sleep(1.2)
         return await run(job, repository, timeout_s, on_progress)
 
-    monkeypatch.setattr(server.edge.workers, "run", slow)
+    monkeypatch.setattr(server.edge.pools.workers, "run", slow)
     quiet = commands(CREATE, capabilities="report-status side-band-64k quiet")
     with concurrent.futures.ThreadPoolExecutor() as threads:
         loud = threads.submit(push, server, path, GOOD)
@@ -438,7 +440,9 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 
 @pytest.fixture
 def small_path(small: EdgeUnderTest, path: str) -> str:
-    small.do(small.edge.repositories.create(path, origin=small.edge.origins.new("admin")))
+    small.do(
+        small.edge.writes.repositories.create(path, origin=small.edge.base.origins.new("admin"))
+    )
     return path
 
 
@@ -502,7 +506,7 @@ def test_a_node_that_stops_refuses_new_pushes_and_ends_running_ones(
         connection = _begin_push(server, path, len(GOOD))
         connection.sendall(GOOD)
         eventually(server.core.holding.is_set, what="the push is proposed")
-        server.edge.stopping.set()
+        server.edge.base.stopping.set()
         answer = push(server, path, GOOD)
         assert "shutting down" in answer.report()[1]
         server.loop.call_soon_threadsafe(server.core.hold.set)

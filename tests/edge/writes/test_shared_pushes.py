@@ -33,8 +33,8 @@ def together(monkeypatch):
     """Runs the pushes so that all reach the workers at once, and `proposed` of them the log."""
 
     def run(server, *pushes, proposed=None):
-        meet(monkeypatch, server.edge.verifier, "ingest", len(pushes))
-        meet(monkeypatch, server.edge.entry_sharing, "propose", proposed or len(pushes))
+        meet(monkeypatch, server.edge.checks.verifier, "ingest", len(pushes))
+        meet(monkeypatch, server.edge.writes.entry_sharing, "propose", proposed or len(pushes))
         server.core.commands.clear()
         with ThreadPoolExecutor(len(pushes)) as threads:
             return list(threads.map(lambda one: one(), pushes))
@@ -60,7 +60,7 @@ def app(server, path):
 
 
 def view_of(server, path):
-    return server.do(server.edge.reads.open(path))
+    return server.do(server.edge.replica.reads.open(path))
 
 
 def members(server):
@@ -96,8 +96,8 @@ def test_concurrent_small_pushes_share_one_job_one_log_entry_and_one_pack(
         own = random.Random(user.user).randbytes(500).hex()
         files = {"text": TEXT + user.user, "own": own, "alike": own + "more"}
         tips[f"refs/heads/{user.user}"] = work.commit(user.user, files)
-    jobs, run = [], server.edge.workers.run
-    monkeypatch.setattr(server.edge.workers, "run", lambda *a: jobs.append(a[0]) or run(*a))
+    jobs, run = [], server.edge.pools.workers.run
+    monkeypatch.setattr(server.edge.pools.workers, "run", lambda *a: jobs.append(a[0]) or run(*a))
     before = view_of(server, path)
 
     def pushing(user):
@@ -166,7 +166,7 @@ def test_a_damaged_or_expensive_pack_affects_no_other_push(server, app, together
 
 
 def test_a_worker_that_dies_in_a_shared_job_fails_no_push(server, app, together, monkeypatch):
-    pool, killed = server.edge.workers, []
+    pool, killed = server.edge.pools.workers, []
     run_on = pool._run_on
 
     async def killing(worker, job, *arguments):
@@ -193,7 +193,7 @@ def test_a_push_that_the_gate_refuses_leaves_no_object(server, client, app, toge
 def test_revoking_one_pusher_during_a_shared_job_fails_no_other_push(
     api, server, app, together, monkeypatch
 ):
-    user, run = add_user(api, "write", app), server.edge.workers.run
+    user, run = add_user(api, "write", app), server.edge.pools.workers.run
 
     async def revoking(job, *arguments):
         assert len(job.jobs) == 3
@@ -205,7 +205,7 @@ def test_revoking_one_pusher_during_a_shared_job_fails_no_other_push(
         headers = {"Content-Type": PUSH_TYPE, "Authorization": f"Bearer {user.token}"}
         return request(server, "POST", f"/{app}/git-receive-pack", body, headers).body
 
-    monkeypatch.setattr(server.edge.workers, "run", revoking)
+    monkeypatch.setattr(server.edge.pools.workers, "run", revoking)
     told = together(server, revoked, blob(server, app, "a"), blob(server, app, "b"), proposed=2)
     assert b"ok refs/tags/c" not in told[0]
     assert told[1:] == ["ok refs/tags/a", "ok refs/tags/b"]
@@ -297,13 +297,13 @@ def test_pushes_to_two_repositories_never_share_a_pack(server, app, together):
 
 
 def test_a_shared_log_entry_stays_within_the_size_limit(server, app, together, monkeypatch):
-    monkeypatch.setattr(server.edge.entry_sharing, "_bytes_max", 25_000)
+    monkeypatch.setattr(server.edge.writes.entry_sharing, "_bytes_max", 25_000)
     together(server, *(blob(server, app, n, random.Random(n).randbytes(10_000)) for n in "abcde"))
     assert members(server) == [0, 2, 2]
 
 
 def test_ref_updates_of_the_api_share_an_entry(api, server, app, monkeypatch):
-    meet(monkeypatch, server.edge.entry_sharing, "propose", 70)
+    meet(monkeypatch, server.edge.writes.entry_sharing, "propose", 70)
     server.core.commands.clear()
     create = {"new_oid": blob_id(TEXT.encode()), "expected_old_oid": ""}
     updates = [{"name": b"refs/tags/%d" % number, **create} for number in range(70)]

@@ -70,7 +70,9 @@ class _Site:
         self._edge = edge
         self._core = core
         self._server = server
-        [self._merges] = (job for job in edge.maintenance.jobs() if job.name == "short merges")
+        [self._merges] = (
+            job for job in edge.maintenance.consolidation.jobs() if job.name == "short merges"
+        )
 
     async def push(self, rounds, *, polls=True):
         """Pushes, and does the work that follows: the polls for due merges, and one sync."""
@@ -98,7 +100,7 @@ class _Site:
 
     async def pack_count(self, path):
         with as_node():
-            return len((await self._edge.reads.open(path)).pack_digests)
+            return len((await self._edge.replica.reads.open(path)).pack_digests)
 
 
 async def _count(site, packs_max):

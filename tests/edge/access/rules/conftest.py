@@ -88,7 +88,7 @@ def push(api, app, work):
 @pytest.fixture
 def after_job(api, monkeypatch):
     """Does something once, after a worker's job of this name and before its request goes on."""
-    pool = type(api.under_test.edge.workers)
+    pool = type(api.under_test.edge.pools.workers)
     run, waiting = pool.run, {}
 
     async def run_and_act(self, job, *arguments, **named):

@@ -289,7 +289,7 @@ def test_a_callback_cannot_be_left_either(api, admin, writer, user, team):
     writer.repositories.create(path)
     policy = SetPolicy(kind="callback", scope=f"{team}watched/", record=b"\xf8\x07\x01")
     api.under_test.do(
-        edge.access_changes.propose(ChangeAccess(set_policy=policy), Origin.of_node("admin"))
+        edge.access.access_changes.propose(ChangeAccess(set_policy=policy), Origin.of_node("admin"))
     )
     with denied("the callback"):
         writer.repositories.rename(path, f"{team}a")

@@ -26,7 +26,7 @@ def test_no_force_refuses_ref_by_ref(api, admin, team, app, work, push, user, tm
     work.commit("forward")
     assert push("main", **via) == {}
     before = refs_of(api.under_test.url(app))
-    counter = api.under_test.edge.metrics.rule_refusals.labels("force")._value
+    counter = api.under_test.edge.base.metrics.rule_refusals.labels("force")._value
     counted = counter.get()
     work.git("commit", "--amend", "--message=rewritten")
     rule = f"prohibited by rule '*' on {team!r}"
@@ -152,7 +152,7 @@ def test_no_check_rereads_a_long_lived_branch(api, admin, app, push, user, devel
     lfs = Lfs(api.under_test.address, app, user.token)
     lfs.upload(b"logo")
     lfs.lock("logo")
-    pool = type(api.under_test.edge.workers)
+    pool = type(api.under_test.edge.pools.workers)
     run, finished = pool.run, []
 
     async def run_and_note(self, job, *arguments, **named):

@@ -37,7 +37,7 @@ class ArchivedEdge:
         self.chains = [Chain(ArchivedLog(self.archive, 1, g), self.places) for g in (0, 1)]
 
     def places(self, repository_id, digest):
-        layout = self.api.under_test.edge.states.layout(1)
+        layout = self.api.under_test.edge.replica.states.layout(1)
         if oid := lfs_oid(digest):
             return [[layout.lfs_path(oid)]]
         elsewhere = layout.pack_paths_elsewhere(repository_id, digest)

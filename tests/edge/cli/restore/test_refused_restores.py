@@ -27,8 +27,8 @@ def app(path):
 def set_fsck(site):
     """Replaces `[git.fsck]`, as a change of the node's file does."""
     edge = site.api.under_test.edge
-    yield lambda fsck: edge.fsck.take(GitSection(fsck=fsck))
-    edge.fsck.take(edge.config.git)
+    yield lambda fsck: edge.checks.fsck.take(GitSection(fsck=fsck))
+    edge.checks.fsck.take(edge.config.git)
 
 
 def offered_setting(refusal):
@@ -43,8 +43,8 @@ def reload_limit(site, key):
     """Restarts the workers if they enforce this limit, because they read it only at their start."""
     node = site.api.under_test
     if key in WORKER_LIMITS:
-        node.do(node.edge.workers.close())
-        node.do(node.edge.workers.start())
+        node.do(node.edge.pools.workers.close())
+        node.do(node.edge.pools.workers.start())
 
 
 def test_an_admin_restores_flaws_of_form_whatever_the_settings(site, work, app, set_fsck):

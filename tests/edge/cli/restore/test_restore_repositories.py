@@ -435,7 +435,9 @@ def test_equal_refs_are_no_success_if_objects_are_lost(site, app, oids, place):
     at = site.moment()
     assert site.restore(app, at)["action"] == "none"
     key = site.client.repositories.get(app).repository_id
-    packs = site.api.under_test.edge.states.layout(1).repositories.glob(f"{key}.git/**/*.pack")
+    packs = site.api.under_test.edge.replica.states.layout(1).repositories.glob(
+        f"{key}.git/**/*.pack"
+    )
     oldest = max(packs, key=lambda pack: pack.stat().st_size)
     oldest.chmod(0o600)
     if place == "content":

@@ -260,11 +260,12 @@ def test_tokens_may_be_digests_with_a_role(tmp_path: Path) -> None:
     digest = hashlib.sha256(b"secret-of-the-bot").hexdigest()
     path = private(tmp_path / "tokens", f'bot = {{ sha256 = "{digest}", role = "read" }}\n')
     with running_edge(edge_config(tmp_path / "data")) as server:
-        server.edge.users_file.users, logins = FileUsers(load_tokens(path)), server.edge.logins
+        server.edge.base.users_file.users = FileUsers(load_tokens(path))
+        logins = server.edge.access.logins
         bot = server.do(logins.by_header("Bearer secret-of-the-bot"))
 
         async def require(action):
-            server.edge.guard.require(bot, action, Resource("a"))
+            server.edge.access.guard.require(bot, action, Resource("a"))
 
         server.do(require("read"))
         for action in ("write", "create", "delete", "admin"):

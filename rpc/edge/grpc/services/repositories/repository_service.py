@@ -6,25 +6,20 @@ maintenance, fsck and downloads.
 
 from __future__ import annotations
 
-from quorepo.rpc.common.methods import method_named
+from quorepo.rpc.common.methods import described
 from quorepo.v1 import repository_pb2, repository_pb2_grpc
 
 
 class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     """Serves each call with the method of the same name, which exactly one of `parts` must have.
 
-    With `reads_only`, as in a front, the calls that change something may be missing.
+    With `reads_only`, as in a front, the calls that change something answer UNIMPLEMENTED.
     """
 
     def __init__(self, *parts: object, reads_only: bool = False) -> None:
-        service = repository_pb2.DESCRIPTOR.services_by_name["RepositoryService"]
-        for call in service.methods:
-            handlers = [getattr(part, call.name) for part in parts if hasattr(part, call.name)]
-            if (
-                reads_only
-                and not handlers
-                and method_named(f"/{service.full_name}/{call.name}").changes
-            ):
+        for call in repository_pb2.DESCRIPTOR.services_by_name["RepositoryService"].methods:
+            if reads_only and described(call).changes:
                 continue
+            handlers = [getattr(part, call.name) for part in parts if hasattr(part, call.name)]
             assert len(handlers) == 1, f"{call.name} has {len(handlers)} handlers"
             setattr(self, call.name, handlers[0])

@@ -57,7 +57,7 @@ def test_a_gitlab_group_opens_only_to_people_who_sign_on():
 
 
 async def test_a_token_gets_nothing_from_the_bindings_of_another_issuer(node):
-    directory, claims = node.edge.directory, {"repository_owner": "acme"}
+    directory, claims = node.edge.replica.directory, {"repository_owner": "acme"}
     store(node, "ci2", binding())
 
     assert bindings.bound_limit(directory, "ci2", claims).allows("read", Resource("team/app"))
@@ -70,7 +70,7 @@ async def test_the_hints_name_the_claims_of_the_bindings_that_do_not_match(node)
     store(node, "ci", binding("near", {"sub": "ada", "ref": "main"}))
     store(node, "ci", binding("far", {"sub": "bob", "ref": "main"}))
 
-    limit = bindings.bound_limit(node.edge.directory, "ci", {"sub": "ada"})
+    limit = bindings.bound_limit(node.edge.replica.directory, "ci", {"sub": "ada"})
     assert [why for why, _ in limit.missed] == [
         "its claim 'ref' does not match",
         "its claims 'sub', 'ref' do not match",
@@ -79,7 +79,7 @@ async def test_the_hints_name_the_claims_of_the_bindings_that_do_not_match(node)
 
 async def test_an_issuer_with_the_most_bindings_can_only_replace_one(node, monkeypatch):
     monkeypatch.setattr(bindings, "_BINDINGS_MAX", 1)
-    directory = node.edge.directory
+    directory = node.edge.replica.directory
     store(node, "ci", binding("first"))
 
     bindings.check_limit(directory, "ci", binding("first"))
@@ -91,7 +91,9 @@ async def test_an_issuer_with_the_most_bindings_can_only_replace_one(node, monke
 async def test_a_missing_repository_gets_no_warning_if_the_job_may_create_it(node):
     for operation, count in [("write", 1), ("create", 0)]:
         given = binding(repositories=["team/new"], operations=[operation])
-        assert len(list(bindings.likely_mistakes(node.edge.directory, given, GITHUB))) == count
+        assert (
+            len(list(bindings.likely_mistakes(node.edge.replica.directory, given, GITHUB))) == count
+        )
 
 
 def test_a_label_comes_only_from_the_claim_that_the_admin_has_named():

@@ -10,12 +10,12 @@ from quorepo.storage.errors import Unauthenticated, Unavailable
 
 @pytest.fixture
 def cookies(new_node):
-    return new_node.edge.cookies
+    return new_node.edge.access.cookies
 
 
 @pytest.fixture
 async def admin(new_node):
-    return await new_node.edge.logins.by_header(f"Bearer {TOKEN}")
+    return await new_node.edge.access.logins.by_header(f"Bearer {TOKEN}")
 
 
 async def test_a_key_that_was_replaced_on_another_node_ends_a_sign_in_at_once(node, cookies, admin):

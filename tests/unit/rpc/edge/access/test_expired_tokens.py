@@ -27,12 +27,12 @@ async def test_only_an_expired_token_is_removed(tmp_path, kind, expires_ms, paus
         credential = {"user": user, "kind": kind, "digest": os.urandom(32)}
         node.change_access(add_credential=credential | {"expires_ms": expires_ms})
 
-        node.core.ahead_ms = NOW_MS - edge.clock.now_ms()
-        edge.clock.now_ms = lambda: NOW_MS
+        node.core.ahead_ms = NOW_MS - edge.base.clock.now_ms()
+        edge.base.clock.now_ms = lambda: NOW_MS
         node.core.condition = CoreCondition(deletion_pause_s=pause_s)
 
-        held = await edge.directory.many_rows(credentials_of, user)
-        assert await edge.access_changes.remove_expired_token(held) == is_removed
+        held = await edge.replica.directory.many_rows(credentials_of, user)
+        assert await edge.access.access_changes.remove_expired_token(held) == is_removed
 
-        left = await edge.directory.many_rows(credentials_of, user)
+        left = await edge.replica.directory.many_rows(credentials_of, user)
         assert {row.expires_ms for row in left} == ({0} if is_removed else {0, expires_ms})

@@ -16,7 +16,7 @@ ELSEWHERE = (Limit(frozenset({"read"}), frozenset({"other/"})),)
 
 @pytest.fixture
 def may(new_node):
-    return new_node.edge.guard.may
+    return new_node.edge.access.guard.may
 
 
 async def test_a_stale_node_honours_no_grant_for_callers_whose_login_needs_no_majority(node, may):

@@ -32,7 +32,7 @@ FILE_READER = Identity("monitor", "read")
 
 @pytest.fixture
 def guard(node):
-    return node.edge.guard
+    return node.edge.access.guard
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ async def refusal(node, identity, action, path):
     """Returns the error that a new request gets from the guard; None if it is allowed."""
     try:
         with node.request(identity):
-            await node.edge.guard.authorize(action, path)
+            await node.edge.access.guard.authorize(action, path)
     except QuorepoError as error:
         return error
     return None
@@ -70,7 +70,7 @@ def mirror_folder(node, *patterns, is_sealed=False):
 
 
 def set_past(node, identity, resource, *, is_open):
-    change = node.edge.guard.past_change(identity, resource, is_open=is_open)
+    change = node.edge.access.guard.past_change(identity, resource, is_open=is_open)
     node.apply(DIRECTORY, change_access=change)
 
 
@@ -171,7 +171,7 @@ async def test_grants_left_on_a_reserved_id_do_not_block_a_push_that_creates(nod
 
 async def test_a_previews_token_opens_neither_the_real_repository_nor_another(node, guard, app):
     other = node.create("team/other")
-    preview = node.edge.previews.new(APP, None, ObjectFormat.SHA1, {})
+    preview = node.edge.replica.previews.new(APP, None, ObjectFormat.SHA1, {})
     callback = PreviewReader(preview, "callback").now()
 
     assert await verdict(node, callback, "write", APP) is PermissionDenied
@@ -179,7 +179,7 @@ async def test_a_previews_token_opens_neither_the_real_repository_nor_another(no
     with node.request(callback):
         await guard.authorize("read", APP)
         with pytest.raises(RepositoryNotFound):
-            await node.edge.reads.find(APP)
+            await node.edge.replica.reads.find(APP)
 
 
 # ---- what a request remembers
@@ -193,7 +193,7 @@ async def test_a_request_that_waited_proposes_only_with_its_right_to_change(node
         ctx.has_waited = True
 
         with pytest.raises(PermissionDenied):
-            node.edge.origins.new(user.user).command()
+            node.edge.base.origins.new(user.user).command()
 
 
 async def test_a_request_that_waited_needs_no_right_on_its_sources_old_path(node, guard, app):
@@ -205,7 +205,7 @@ async def test_a_request_that_waited_needs_no_right_on_its_sources_old_path(node
         node.grant(user.user, "", "team/")
         ctx.has_waited = True
 
-        assert node.edge.origins.new(user.user).command().actor == user.user
+        assert node.edge.base.origins.new(user.user).command().actor == user.user
 
 
 async def test_a_finished_creation_no_longer_needs_the_right_to_create(node, guard):
@@ -215,7 +215,7 @@ async def test_a_finished_creation_no_longer_needs_the_right_to_create(node, gua
         node.grant(user.user, "admin", node.create(APP))
         node.grant(user.user, "", "team/")
 
-        assert await node.edge.reads.find(APP)
+        assert await node.edge.replica.reads.find(APP)
 
 
 async def test_a_refusal_leaves_its_path_and_its_true_reason_for_the_audit(node, guard, app):
@@ -323,7 +323,7 @@ async def test_a_folder_waits_for_the_copy_of_a_pack_only_if_asked(node, guard, 
         node.create(APP)
 
     await guard.named("team/", with_storage=with_storage)
-    assert (node.edge.reads.lookup(APP) is not None) == with_storage
+    assert (node.edge.replica.reads.lookup(APP) is not None) == with_storage
 
 
 async def test_an_admin_administers_folders_and_existing_repositories(node, guard, app):
@@ -361,7 +361,7 @@ async def test_a_public_repositorys_old_path_asks_for_a_credential_once_it_is_ta
 async def test_a_mistyped_moment_is_pointed_out_even_without_access_settings(new_node):
     for path, advice in [(f"{APP}/at/1.1", "for a past moment"), (APP, "")]:
         error = RepositoryNotFound(path)
-        new_node.edge.guard.add_new_path(FILE_ADMIN, error)
+        new_node.edge.access.guard.add_new_path(FILE_ADMIN, error)
         assert error.next_step.partition(",")[0] == advice
 
 
@@ -426,13 +426,13 @@ async def test_a_job_is_told_of_the_binding_that_would_have_allowed_it(node, app
 async def running(node, identity, action, path):
     """Returns an authorized request that the guard reviews, and whose end interrupts nothing."""
     with node.request(identity) as ctx:
-        await node.edge.guard.authorize(action, path)
-    node.edge.guard.contexts.add(ctx)
+        await node.edge.access.guard.authorize(action, path)
+    node.edge.access.guard.contexts.add(ctx)
     return ctx
 
 
 async def review(node):
-    await node.edge.guard.job().step()
+    await node.edge.access.guard.job().step()
 
 
 async def test_a_read_ends_with_its_grant_but_a_write_runs_on_to_the_gate(node, app):
@@ -476,7 +476,7 @@ async def test_a_request_that_has_proposed_is_neither_ended_nor_counted(node, ap
         await review(node)
     assert isinstance(early.ended_by, Unauthenticated)
     assert late.ended_by is None
-    assert node.edge.metrics.requests_ended._value.get() == 1
+    assert node.edge.base.metrics.requests_ended._value.get() == 1
 
 
 async def test_a_long_review_lets_others_run_and_skips_what_has_finished_meanwhile(node, guard):

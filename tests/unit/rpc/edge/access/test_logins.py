@@ -43,7 +43,13 @@ def forge():
 def logins(new_node, callbacks, forge):
     """Stubs answer for the forge and the callbacks, and admit everybody."""
     edge = new_node.edge
-    logins = Logins(edge.directory, callbacks, mock.AsyncMock(), edge.previews, edge.users_file)
+    logins = Logins(
+        edge.replica.directory,
+        callbacks,
+        mock.AsyncMock(),
+        edge.replica.previews,
+        edge.base.users_file,
+    )
     logins.ask_forge = forge
     return logins
 
@@ -206,7 +212,7 @@ async def test_a_refusal_tells_the_audience_only_to_an_issuer_without_a_url(node
 
 
 async def test_a_persons_token_gets_no_extra_time_for_the_issuers_clock(node, logins):
-    now_s = node.edge.clock.now_ms() // 1000
+    now_s = node.edge.base.clock.now_ms() // 1000
     times = {"iat": now_s - 600, "exp": now_s - 1}
 
     assert await logins.by_header(f"Bearer {add_issuer(node)(**times)}")
@@ -225,7 +231,7 @@ async def test_a_minted_token_does_not_pass_to_the_next_owner_of_its_makers_toke
     maker, heir = node.user("read").user, node.user("admin").user
     add_token(node, maker, LONG)
     identity = await logins.by_header(f"Bearer {LONG}")
-    minting = await node.edge.minter.prepare(identity, Resource("/"), MintOptions())
+    minting = await node.edge.policy.minter.prepare(identity, Resource("/"), MintOptions())
     minted = f"Bearer {minting.token(Resource('/')).token}"
     assert (await logins.by_header(minted)).account == maker
 
@@ -342,7 +348,7 @@ async def test_no_token_of_ours_goes_to_the_forge(node, logins, forge):
             assert await status(login) == 401
         forge.assert_not_awaited()
 
-    preview = node.edge.previews.new(CACHED, None, ObjectFormat.SHA1, {})
+    preview = node.edge.replica.previews.new(CACHED, None, ObjectFormat.SHA1, {})
     with preview.token("callback") as token:
         assert (await logins.for_git(f"Bearer {token}", CACHED, "")).user == "callback"
 

@@ -43,7 +43,7 @@ def app(node):
 @pytest.fixture
 def rules_of(node, app):
     def rules_of(identity, **options):
-        return rules_for(node.edge.directory, identity, app, **options)
+        return rules_for(node.edge.replica.directory, identity, app, **options)
 
     return rules_of
 
@@ -109,7 +109,7 @@ def test_a_cache_is_warned_only_of_restrictions_that_hold_for_its_owner():
 )
 async def test_a_caller_has_only_the_pusher_names_of_its_own_source(node, app, identity, names):
     node.rule(app, "main", no_delete=True)
-    assert pusher_names(node.edge.directory, caller_name(identity)) == names
+    assert pusher_names(node.edge.replica.directory, caller_name(identity)) == names
 
 
 async def test_a_rule_exempts_only_its_own_pushers_and_editors(node, app, rules_of):
@@ -213,7 +213,7 @@ async def test_nobody_is_advised_to_remove_a_sealed_mirror(node, app, rules_of, 
 
 
 async def test_the_server_signs_only_for_the_refs_of_a_rule_that_asks_for_it(node, app):
-    directory = node.edge.directory
+    directory = node.edge.replica.directory
     assert not signs_commits(directory, app, MAIN)
 
     node.rule(app, "main", sign_commits=True)
@@ -223,7 +223,7 @@ async def test_the_server_signs_only_for_the_refs_of_a_rule_that_asks_for_it(nod
 
 
 async def test_merges_get_the_protected_files_of_all_rules(node, app):
-    directory = node.edge.directory
+    directory = node.edge.replica.directory
     assert file_rules(directory, app) == []
 
     node.rule("team/", "a", protected_files=["/ci/"])
@@ -236,7 +236,7 @@ async def test_merges_get_the_protected_files_of_all_rules(node, app):
 
 
 async def test_a_cluster_without_access_settings_needs_no_lookup_of_rules(node, app, rules_of):
-    directory = node.edge.directory
+    directory = node.edge.replica.directory
     with mock.patch.object(Directory, "remembered", side_effect=Unavailable("the file is busy")):
         assert not rules_of(ADMIN)
         assert not file_rules(directory, app)

@@ -7,7 +7,7 @@ from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 
 
 async def test_only_an_admin_of_all_gets_the_listing_with_hidden_refs(node):
-    visible = VisibleRefs(node.edge.guard, GitSection(hidden_refs=("refs/internal",)))
+    visible = VisibleRefs(node.edge.access.guard, GitSection(hidden_refs=("refs/internal",)))
     view = mock.Mock()
     view.refs_view.return_value = "all refs"
     view.git_view.return_value = "without the hidden"

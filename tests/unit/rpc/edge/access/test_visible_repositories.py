@@ -12,7 +12,7 @@ from quorepo.rpc.edge.request.rights import ANONYMOUS, ANYONE, Identity, Limit
 
 @pytest.fixture
 def visible(new_node):
-    return new_node.edge.visible_repositories
+    return new_node.edge.access.visible_repositories
 
 
 def token(*actions, path="team/"):
@@ -23,7 +23,7 @@ def token(*actions, path="team/"):
 
 async def deleted(node, resource, **options):
     node.delete(resource, **options)
-    return await node.edge.states.in_group(
+    return await node.edge.replica.states.in_group(
         STORAGE, lambda connection: repository_in(connection, resource.repository_id)
     )
 

@@ -44,7 +44,7 @@ def n4(api: Api, *, votes: bool) -> None:
 
 def ordered(api: Api, kind: log_pb2.BeginMembershipChange | log_pb2.EndMembershipChange) -> bytes:
     """A command of somebody else's: the leader's, for instance. Returns the change's id."""
-    command = api.under_test.edge.origins.new("admin").command()
+    command = api.under_test.edge.base.origins.new("admin").command()
     if isinstance(kind, log_pb2.BeginMembershipChange):
         command.begin_membership_change.CopyFrom(kind)
     else:
@@ -91,7 +91,7 @@ def test_a_learner_that_was_to_be_promoted_is_not_kept_one_after_cancel(api: Api
         keep_learner=True, level=LEVEL,
     )  # fmt: skip
     done(api, ordered(api, add))
-    members = api.under_test.edge.members
+    members = api.under_test.edge.health.members
     assert api.under_test.do(members.desired_members()).kept_learners == {"n4@a"}
     begun(api, PROMOTE)
     assert run("node", "cancel").exit_code == 0
@@ -138,7 +138,7 @@ def test_a_promotion_is_not_called_done_when_no_node_can_tell(api, run, monkeypa
 
     n4(api, votes=False)
     done(api, change_id := begun(api, PROMOTE))
-    members = api.under_test.edge.members
+    members = api.under_test.edge.health.members
     answers = iter([members.history])  # the first finds the change
     monkeypatch.setattr(members, "history", lambda limit: next(answers, no_leader)(limit))
 

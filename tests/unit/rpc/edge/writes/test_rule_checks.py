@@ -38,7 +38,7 @@ async def node(tmp_path):
 
 @pytest.fixture
 def checker(node):
-    return node.edge.rule_checker
+    return node.edge.checks.rule_checker
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ async def app(node):
     resource = node.create("team/app")
 
     async def view():
-        return await node.edge.reads.find(resource.path, consistency="local")
+        return await node.edge.replica.reads.find(resource.path, consistency="local")
 
     async def packs(commit):
         return (await proposed(node, resource, brings=commit)).verified.packs

@@ -72,12 +72,12 @@ def callback(node):
     callback = SimpleNamespace(allows=True, refs=[], pack_counts=[])
 
     async def ask(_callback, _kind, _path, payload, _expected):
-        [reader] = node.edge.previews.readers.values()
+        [reader] = node.edge.replica.previews.readers.values()
         callback.pack_counts.append(len((await reader.preview.view()).pack_rows))
         callback.refs += [(ref["name"].encode(), ref["old"], ref["new"]) for ref in payload["refs"]]
         return Answer(allow=callback.allows)
 
-    node.edge.sender.ask = ask
+    node.edge.external.sender.ask = ask
     node.policy(CALLBACK, "team/", "", record_of(Callback(), "secret"))
     return callback
 
@@ -99,9 +99,9 @@ async def test_the_nodes_own_work_passes_no_rule(node, app):
     node.rule(app, "main", no_delete=True)
     proposal = await proposed(node, app, DELETION, origin=Origin.of_node("node"))
 
-    verdict = await node.edge.gate.check(proposal)
+    verdict = await node.edge.checks.gate.check(proposal)
     assert not verdict.refused
-    assert await node.edge.gate.still_holds(proposal, verdict)
+    assert await node.edge.checks.gate.still_holds(proposal, verdict)
 
 
 async def test_a_creation_needs_both_rights_and_a_later_write_only_its_own(node, app):
@@ -122,11 +122,11 @@ async def test_a_write_needs_the_right_to_the_source_of_its_objects(node, app):
     node.grant(user.user, "read", source)
     proposal = await proposed(node, app, DELETION, by=user)
     with proposal.origin.ctx:
-        await node.edge.guard.authorize("read", source.path)
+        await node.edge.access.guard.authorize("read", source.path)
 
     node.grant(user.user, "", source)
     with pytest.raises(RepositoryNotFound):
-        await node.edge.gate.check(proposal)
+        await node.edge.checks.gate.check(proposal)
 
 
 async def test_a_guest_is_asked_about_again(node, app):
@@ -163,7 +163,7 @@ async def test_a_read_index_is_needed_only_for_access_settings_that_may_be_outda
 
 
 async def test_a_verdict_holds_until_its_terms_change(node, app):
-    gate, proposal = node.edge.gate, await proposed(node, app, DELETION)
+    gate, proposal = node.edge.checks.gate, await proposed(node, app, DELETION)
     verdict = await gate.check(proposal)
     assert await gate.still_holds(proposal, verdict)
 
@@ -179,7 +179,7 @@ async def test_a_renamed_repository_has_the_rules_of_its_new_path(node, app):
     proposal = await proposed(node, app, DELETION)
     node.rename(app, "strict/app")
 
-    assert MAIN in (await node.edge.gate.check(proposal)).refused
+    assert MAIN in (await node.edge.checks.gate.check(proposal)).refused
 
 
 async def test_an_import_is_checked_at_its_temporary_path_by_its_final_rules(node, app):
@@ -204,7 +204,7 @@ async def test_a_write_to_a_deleted_repository_is_checked_against_no_other(
     if is_replaced:
         node.create(APP)
     with pytest.raises(RepositoryNotFound):
-        await node.edge.gate.check(proposal)
+        await node.edge.checks.gate.check(proposal)
 
 
 async def test_only_refs_under_a_rule_are_pinned_and_a_stale_one_stays_stale(node, app):
@@ -238,16 +238,16 @@ async def test_a_prune_since_the_verification_stops_only_the_checks_that_read_ob
         "repository_id": app.repository_id,
         "object_format": "OBJECT_FORMAT_SHA1",
         "computed_from": forward.verified.target.revision,
-        "unreachable_before_ms": node.edge.clock.now_ms() + 1000,
+        "unreachable_before_ms": node.edge.base.clock.now_ms() + 1000,
         "removed": [garbage.verified.packs[0].digest],
     }
     node.apply(STORAGE, prune=prune)
 
     for proposal in (forward, misnamed):
         with pytest.raises(Reverify):
-            await node.edge.gate.check(proposal)
-    assert MAIN in (await node.edge.gate.check(deletion)).refused
-    assert not (await node.edge.gate.check(unprotected)).refused
+            await node.edge.checks.gate.check(proposal)
+    assert MAIN in (await node.edge.checks.gate.check(deletion)).refused
+    assert not (await node.edge.checks.gate.check(unprotected)).refused
 
 
 # ---- what a write costs
@@ -256,8 +256,10 @@ async def test_a_prune_since_the_verification_stops_only_the_checks_that_read_ob
 async def test_a_write_that_nothing_can_refuse_reads_no_refs(node, app):
     async def reads_refs(change):
         proposal = await proposed(node, app, change)
-        with mock.patch.object(node.edge.reads, "find", wraps=node.edge.reads.find) as find:
-            await node.edge.gate.check(proposal)
+        with mock.patch.object(
+            node.edge.replica.reads, "find", wraps=node.edge.replica.reads.find
+        ) as find:
+            await node.edge.checks.gate.check(proposal)
         return find.called
 
     assert not await reads_refs(creation(TOPIC))
@@ -288,7 +290,7 @@ async def test_only_a_write_with_objects_to_walk_waits_for_a_turn(node, app):
     async def phases(change):
         proposal = await proposed(node, app, change, brings=SECOND, walks=walks)
         with proposal.origin.ctx as ctx:
-            await node.edge.gate.check(proposal)
+            await node.edge.checks.gate.check(proposal)
         return ctx.phases.seconds()
 
     waiting = asyncio.create_task(phases(FORWARD))
@@ -323,7 +325,7 @@ async def test_a_push_finds_the_lfs_file_that_it_uploaded_to_another_node(node, 
     with node.elsewhere():
         add_lfs_file(node, app, LFS_FILE)
 
-    assert not (await node.edge.gate.check(proposal)).refused
+    assert not (await node.edge.checks.gate.check(proposal)).refused
 
 
 async def test_a_deleted_repositorys_lfs_files_do_not_concern_the_next_at_its_path(node, app):
@@ -342,11 +344,11 @@ async def test_the_advertisement_is_enough_unless_a_quota_counts_on_a_lagging_no
     if is_behind:
         with node.elsewhere():
             node.create("team/other")
-    await node.edge.states.confirm_directory()
+    await node.edge.replica.states.confirm_directory()
     proposal = await proposed(node, app, creation(TOPIC))
     proposal.origin.ctx.relies_on_advertisement = True
 
-    await node.edge.gate.check(proposal)
+    await node.edge.checks.gate.check(proposal)
     assert node.core.read_indexes == 1 + (has_quota and is_behind)
 
 
@@ -387,10 +389,10 @@ async def test_a_rule_for_files_allows_no_tag_named_like_the_coming_default_bran
     changes = [*pushed_first, creation(TOPIC), creation(tag)]
     proposal = await proposed(node, app, *changes, brings=FIRST)
 
-    assert (tag in (await node.edge.gate.check(proposal)).refused) == becomes_default
+    assert (tag in (await node.edge.checks.gate.check(proposal)).refused) == becomes_default
 
     store(node, proposal)
-    view = await node.edge.reads.find(APP, consistency="local")
+    view = await node.edge.replica.reads.find(APP, consistency="local")
     assert (view.head == TOPIC) == becomes_default
 
 
@@ -452,7 +454,7 @@ async def test_only_the_push_that_brings_the_first_refs_may_replace_objects(
         if state == when_verified:
             proposal = await proposed(node, app, REPLACEMENT, **part)
 
-    assert bool((await node.edge.gate.check(proposal)).refused) != is_first
+    assert bool((await node.edge.checks.gate.check(proposal)).refused) != is_first
 
 
 async def test_a_push_that_saw_refs_is_no_first_push_even_if_they_are_gone_now(node, app):
@@ -460,7 +462,7 @@ async def test_a_push_that_saw_refs_is_no_first_push_even_if_they_are_gone_now(n
     proposal = await proposed(node, app, REPLACEMENT)
     store(node, await proposed(node, app, DELETION))
 
-    assert list((await node.edge.gate.check(proposal)).refused) == [REPLACEMENT.name]
+    assert list((await node.edge.checks.gate.check(proposal)).refused) == [REPLACEMENT.name]
 
 
 async def test_a_first_push_only_warns_of_a_name_that_is_a_commits_id(node, app):
@@ -468,7 +470,7 @@ async def test_a_first_push_only_warns_of_a_name_that_is_a_commits_id(node, app)
     store(node, await proposed(node, app, DELETION))
     proposal = await proposed(node, app, MISNAMED, brings=SECOND)
 
-    assert not (await node.edge.gate.check(proposal)).refused
+    assert not (await node.edge.checks.gate.check(proposal)).refused
     assert proposal.origin.ctx.warnings
 
 
@@ -482,10 +484,10 @@ async def test_a_size_limit_counts_only_the_packs_that_are_new(node, app):
     assert not await refused(node, app, change)
     assert not await refused(node, app, change, brings=FIRST)
     assert not await refused(node, app, change, brings=pack, is_begun=True)
-    assert not node.edge.rule_checker.full
+    assert not node.edge.checks.rule_checker.full
 
     assert await refused(node, app, change, brings=pack) == {TOPIC}
-    assert node.edge.rule_checker.full[app.repository_id].cause == "limit"
+    assert node.edge.checks.rule_checker.full[app.repository_id].cause == "limit"
 
 
 async def test_a_full_quota_refuses_only_the_refs_that_would_store_a_pack(node, app):
@@ -507,7 +509,7 @@ async def test_a_rules_refusal_neither_lifts_a_quota_nor_is_replaced_by_it(node,
     with pytest.raises(RefsRefused) as caught:
         await check(node, app, protected, free, brings=pack, atomic=True)
     assert caught.value.reasons.keys() == {TOPIC}
-    assert not node.edge.rule_checker.full
+    assert not node.edge.checks.rule_checker.full
 
     reasons = (await check(node, app, protected, free, brings=pack)).refused
     assert "rule 'topic'" in reasons[TOPIC]
@@ -546,7 +548,7 @@ async def test_piled_up_delta_bases_are_merged_before_they_fill_a_limit(node, li
     plain, thin = node.reserve("team/plain"), node.reserve("team/thin")
     for resource in (plain, thin):
         proposal = await proposed(node, resource, creation(MAIN), brings=FIRST)
-        assert not (await node.edge.gate.check(proposal)).refused
+        assert not (await node.edge.checks.gate.check(proposal)).refused
         if resource is thin:
             [pack] = proposal.verified.packs
             pack.thin_bytes, pack.thin_object_count = pack.pack_bytes // 4, 1
@@ -554,7 +556,7 @@ async def test_piled_up_delta_bases_are_merged_before_they_fill_a_limit(node, li
 
         assert not await refused(node, resource, creation(TOPIC), brings=pretended_pack(1))
 
-    asked = {key: request.cause for key, request in node.edge.rule_checker.full.items()}
+    asked = {key: request.cause for key, request in node.edge.checks.rule_checker.full.items()}
     assert asked == ({} if limit == "max_push_bytes" else {thin.repository_id: "bases"})
 
 
@@ -572,7 +574,7 @@ async def test_a_callback_decides_on_the_refs_with_their_old_and_new_values(node
 async def test_a_callback_is_asked_only_about_what_can_still_succeed(node, app, callback):
     node.rule(app, "main", no_delete=True)
 
-    with mock.patch.object(node.edge.previews, "new") as new_preview:
+    with mock.patch.object(node.edge.replica.previews, "new") as new_preview:
         assert await refused(node, app, DELETION) == {MAIN}
         with pytest.raises(RefsRefused):
             await check(node, app, DELETION, creation(TOPIC), atomic=True)
