@@ -13,7 +13,7 @@ import time
 
 import uvloop
 
-from quorepo.cluster import core
+from quorepo.cluster.background import Background
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
@@ -130,7 +130,7 @@ class SteppedNode:
             charge("edge: cached views", reader, "changes_since")
 
     def _patch(self):
-        spawn, start, jobs = core.Background.spawn, JobRunner._start, Edge.jobs
+        spawn, start, jobs = Background.spawn, JobRunner._start, Edge.jobs
         monotonic = time.monotonic
 
         def add_round(name, *step):
@@ -167,8 +167,8 @@ class SteppedNode:
             is_ahead = JOB.get() in self.rounds or JOB.get() == "edge: webhooks"
             return monotonic() + self.ahead_s * is_ahead
 
-        core.Background.spawn, JobRunner._start = spawn_in_core, start_in_edge
-        core.Background.keep = lambda background, work, name: background.spawn(work(), name)
+        Background.spawn, JobRunner._start = spawn_in_core, start_in_edge
+        Background.keep = lambda background, work, name: background.spawn(work(), name)
         RepeatedTasks.spawn = lambda _, name, step: self.rounds.update({f"archiver: {name}": step})
         Edge.jobs, time.monotonic = note_edge, now
         uvloop.Loop.add_signal_handler = lambda *_: None  # only the main thread may

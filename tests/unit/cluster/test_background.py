@@ -6,7 +6,7 @@ import asyncio
 
 from support.peer_nodes import wait_until
 
-from quorepo.cluster.core import Background
+from quorepo.cluster.background import Background
 
 
 async def test_only_what_ends_by_itself_ends_the_process() -> None:
