@@ -46,10 +46,11 @@ class DiskProbe:
         folder: Path,
         quarantines: Sequence[Path] = (),
         *,
+        oldest_pack_write_s: Callable[[], float],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """`quarantines` are the folders in which pushes, copies and repacks write their files."""
-        self.oldest_pack_write_s: Callable[[], float] = float
+        self._oldest_pack_write_s = oldest_pack_write_s
         self._quarantines = quarantines
         self._syncs_s: collections.deque[float] = collections.deque(maxlen=_SAMPLES)
         self._is_delayed = False
@@ -81,7 +82,7 @@ class DiskProbe:
         if any(self._was_busy):
             return
 
-        condition.pack_write_ms = int(self.oldest_pack_write_s() * 1000)
+        condition.pack_write_ms = int(self._oldest_pack_write_s() * 1000)
         if has_samples:
             condition.sync_ms_min = int(min(self._syncs_s) * 1000)
 
@@ -108,7 +109,7 @@ class DiskProbe:
             self._note_end(began_at)
 
         taken_s = self._monotonic() - began_at
-        self._is_delayed = max(taken_s, self.oldest_pack_write_s()) > _DELAY_S
+        self._is_delayed = max(taken_s, self._oldest_pack_write_s()) > _DELAY_S
         self._was_busy.append(self._is_delayed and await asyncio.to_thread(self._has_large_write))
 
     def _note_tick(self, began_at: float) -> None:

@@ -22,7 +22,7 @@ from quorepo.cluster.packs.reserve_commands import may_use_reserve
 from quorepo.cluster.packs.transfers import SMALL_BYTES_MAX
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import EVERY_SCOPE, PackNeed
-from quorepo.cluster.state.levels import LEVEL, level_of
+from quorepo.cluster.state.levels import level_of
 from quorepo.cluster.state.machine.commands import command_kind, command_scope, decode_command
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.cluster.state.machine.shared_entries import pushed_packs
@@ -124,23 +124,23 @@ class StagedPackGate:
         fetcher: PackFetcher,
         loop: asyncio.AbstractEventLoop,
         sources: Callable[[int, str], Sequence[PeerAddress]],
-        checks: ReplacementChecks | None = None,
-        level: int = LEVEL,
+        *,
+        checks: ReplacementChecks,
+        level: int,
+        packs_arrived: Callable[[int], None],
+        await_space: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         """`sources(group, from_replica)` gives peers to ask, the best one first.
 
-        Without `checks`, no entry that replaces packs passes.
-
-        The code that creates the engine sets `packs_arrived` later, because the engine needs the
-        gate first.
+        `packs_arrived(group)` makes Raft look at the group's waiting entries again.
         """
         self._held = held
         self._fetcher = fetcher
         self._loop = loop
         self._sources = sources
-        self.packs_arrived: Callable[[int], None] = lambda group: None
+        self._packs_arrived = packs_arrived
         # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self.await_space: Callable[[int], Awaitable[None]] | None = None
+        self._await_space = await_space
         self._checks = checks
         self._level = level
         self._running: dict[bytes, asyncio.Task[None]] = {}
@@ -166,7 +166,7 @@ class StagedPackGate:
         replacement = replacement_of(command)
         if needs or replacement is None:
             return needs
-        if self._checks is not None and self._checks.passed(group, replacement):
+        if self._checks.passed(group, replacement):
             return ()
         lost = next((d for d in replacement.removed if self._is_lost(group, d)), b"")
         if not lost:
@@ -222,12 +222,12 @@ class StagedPackGate:
         except QuorepoError as error:
             # The leader sends the entry again with its next heartbeat, and the fetch restarts.
             log.warning("could not fetch a pack", extra=fields(pack=need.digest, error=str(error)))
-            if isinstance(error, StorageFull) and self.await_space is not None:
+            if isinstance(error, StorageFull) and self._await_space is not None:
                 with contextlib.suppress(Unavailable):  # the next fetch reports it again
-                    await self.await_space(need.pack_bytes + need.index_bytes)
+                    await self._await_space(need.pack_bytes + need.index_bytes)
             await asyncio.sleep(_RETRY_INTERVAL_S)
             return
-        self.packs_arrived(group)
+        self._packs_arrived(group)
 
     def _start_check(self, group: int, replacement: Replacement) -> None:
         if any(d in self._running and not self._held.has(group, d) for d in replacement.removed):
@@ -235,14 +235,14 @@ class StagedPackGate:
             # would be checked against a part of them, and again when its turn comes.
             return
         name = replacement.SerializeToString(deterministic=True)
-        if self._checks is not None and name not in self._running:
-            task = self._loop.create_task(self._check(self._checks, group, replacement))
+        if name not in self._running:
+            task = self._loop.create_task(self._check(group, replacement))
             self._running[name] = task
             task.add_done_callback(functools.partial(self._ended, name))
 
-    async def _check(self, checks: ReplacementChecks, group: int, replacement: Replacement) -> None:
+    async def _check(self, group: int, replacement: Replacement) -> None:
         try:
-            await checks.check(group, replacement, at_gate=True)
+            await self._checks.check(group, replacement, at_gate=True)
         except Unavailable as error:
             log.info("replacement not checked yet", extra=fields(group=group, error=str(error)))
             await asyncio.sleep(_RETRY_INTERVAL_S)
@@ -256,9 +256,9 @@ class StagedPackGate:
             # may only be about to apply that push, and all writes would wait for the whole pause.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_REFUSED_INTERVAL_S):
-                    await checks.wait_until_outdated(group, replacement)
+                    await self._checks.wait_until_outdated(group, replacement)
             return
-        self.packs_arrived(group)
+        self._packs_arrived(group)
 
     async def close(self) -> None:
         """Cancels the running fetches and checks; the sweep later deletes their partial files."""

@@ -91,11 +91,14 @@ class PackReceiver:
         metrics: ClusterMetrics,
         limits: PackLimits,
         rng: random.Random | None = None,
-        check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None = None,
-        check_space: Callable[[int], None] = lambda size_bytes: None,
+        check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None,
+        check_space: Callable[[int], None],
+        reclaim_space: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         """`check_replacement(header)` returns once a staged pack that is to replace others was
-        found right, and raises a QuorepoError otherwise; without it such packs are refused.
+        found right, and raises a QuorepoError otherwise; with None such packs are refused.
+        `reclaim_space(size)` returns when so many bytes were freed, or cannot be. It is None if
+        this node frees nothing.
         """
         self._links = links
         self._layouts = dict(layouts)
@@ -106,8 +109,7 @@ class PackReceiver:
         self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
         self._check_replacement = check_replacement
         self._check_space = check_space  # raises StorageFull when so many bytes may not come in
-        # With a tier: returns when evictions have freed so many bytes, or cannot.
-        self.reclaim_space: Callable[[int], Awaitable[None]] | None = None
+        self._reclaim_space = reclaim_space
         self.lacks_space: set[int] = set()  # groups whose last pack had no space on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
         self._coming: set[IncomingPack] = set()
@@ -547,9 +549,9 @@ class PackReceiver:
         try:
             check_space(needed_bytes())
         except StorageFull:
-            if self.reclaim_space is None:
+            if self._reclaim_space is None:
                 raise
-            await self.reclaim_space(needed_bytes())
+            await self._reclaim_space(needed_bytes())
             check_space(needed_bytes())
 
     def _check_group_space(self, group: int, size_bytes: int) -> None:

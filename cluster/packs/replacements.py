@@ -119,7 +119,12 @@ class ReplacementChecks:
         held: DurablePacks,
         limits: StorageLimits,
         observer: CheckObserver,
+        *,
+        cold: Callable[[], ColdPacks | None],
+        votes: Callable[[int], bool],
     ) -> None:
+        """`cold()` returns what pins packs, or None where none is ever evicted. It is a function
+        because the tier's parts need these checks first. `votes(group)`: this node is a voter."""
         self._layouts = dict(layouts)
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._held = held
@@ -132,9 +137,8 @@ class ReplacementChecks:
         self._short_checks = KeptWorker(limits)
         self._short_merges = KeptWorker(limits)
         self._one_at_a_time = asyncio.Lock()
-        # The code that creates the tier's parts sets both, because those parts need the engine.
-        self.cold: ColdPacks | None = None
-        self.votes: Callable[[int], bool] = lambda group: True
+        self._cold = cold
+        self._votes = votes
 
     async def close(self) -> None:
         """Cancels the running checks, and closes the readers."""
@@ -233,13 +237,14 @@ class ReplacementChecks:
 
         Raises CorruptPack: it is wrong. Unavailable: no verdict yet. QuorepoError: no verdict.
         """
-        if self.cold is None:
+        cold = self._cold()
+        if cold is None:
             return await self._check_once(group, body, ahead)
-        async with self.cold.for_check(
+        async with cold.for_check(
             body.repository_id,
             body.removed,
             is_whole=isinstance(body, log_pb2.Prune),
-            may_load=not at_gate and self.votes(group),
+            may_load=not at_gate and self._votes(group),
         ) as is_here:
             if is_here:
                 return await self._check_once(group, body, ahead)

@@ -88,11 +88,16 @@ class Scrubber:
         files: FileThreads,
         repair: PackRepair,
         sources: Callable[[int, str], Sequence[PeerAddress]],
+        from_store: Callable[[bytes], Awaitable[bool]] | None,
         schedule: Schedule,
         bytes_per_s: int,
         metrics: ClusterMetrics,
     ) -> None:
-        """Sets up the scrub. A `bytes_per_s` of 0 means no rate limit."""
+        """Sets up the scrub. A `bytes_per_s` of 0 means no rate limit.
+
+        `from_store(name)` fetches a file from the tier or the backup as from a peer, and returns
+        False if it is not stored. It is None without a tier.
+        """
         self._host = host
         self._layouts = dict(layouts)
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
@@ -118,8 +123,7 @@ class Scrubber:
         self._sound: set[PackLocation] = set()  # of the batch that was read ahead
         self._is_awaited = False  # somebody has asked for the running pass
         self._report = core_pb2.CoreNodeVerification(node=node)
-        # Fetches a stored file from a store as from a peer. False: the file is not stored.
-        self.from_store: Callable[[bytes], Awaitable[bool]] | None = None
+        self._from_store = from_store
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
         """Reports the progress of the scrub; with `start`, begins a pass unless a full one runs.
@@ -480,7 +484,7 @@ class Scrubber:
         try:
             await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
         except Unavailable:
-            if self.from_store is None or not await self.from_store(location.digest):
+            if self._from_store is None or not await self._from_store(location.digest):
                 raise
 
     async def _locations(

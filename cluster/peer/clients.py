@@ -209,7 +209,14 @@ class PeerClients:
     up. Use it only on the event loop.
     """
 
-    def __init__(self, credentials: Credentials, keepalive: Keepalive | None = None) -> None:
+    def __init__(
+        self,
+        credentials: Credentials,
+        keepalive: Keepalive | None = None,
+        *,
+        route: Callable[[PeerAddress], str],
+    ) -> None:
+        """`route(peer)` returns the gRPC target at which Raft is connected to the peer, if any."""
         self._credentials = credentials
         self._keepalive = keepalive or Keepalive()
         self._bulk_keepalive = keepalive or BULK_KEEPALIVE
@@ -219,8 +226,7 @@ class PeerClients:
         self._last_logged: dict[PeerAddress, str] = {}
         self._outdated: set[aio.Channel] = set()  # they would reconnect with former credentials
         self.failed_handshakes: dict[str, str] = {}  # the cause by node; "": another failure
-        # Returns the gRPC target at which Raft is connected to a peer, or "".
-        self.route: Callable[[PeerAddress], str] = lambda _peer: ""
+        self._route = route
 
     def use_credentials(self, credentials: Credentials) -> None:
         """Sets the credentials of new connections. A channel stays while it is connected."""
@@ -233,7 +239,7 @@ class PeerClients:
         `bulk` selects a second connection, so that file transfers delay no other call.
         """
         key = (peer, bulk)
-        route = self.route(peer)
+        route = self._route(peer)
         target = route or peer.address
 
         if (channel := self._channels.get(key)) is not None:

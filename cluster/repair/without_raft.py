@@ -162,6 +162,7 @@ class RepairWithoutRaft:
                 space=self._space,
                 metrics=metrics,
                 is_in_doubt=lambda group: self._records[group].damage is not None,
+                is_cramped=lambda: False,  # nothing evicts before the groups run
             )
             sender = PackSender(links, files, layouts, metrics, limits)
             stack.enter_context(server.serving_copies(sender, source, Roster(self._configurations)))
@@ -174,7 +175,9 @@ class RepairWithoutRaft:
             held=held,
             metrics=metrics,
             limits=limits,
+            check_replacement=None,
             check_space=self._space.check_taken_over,
+            reclaim_space=None,
         )
         return SnapshotDownload(
             layouts=layouts,
@@ -185,6 +188,7 @@ class RepairWithoutRaft:
             space=self._space,
             config=self._config,
             metrics=metrics,
+            await_space=None,
         )
 
     async def _fetch(self, download: SnapshotDownload, first_index: int) -> None:

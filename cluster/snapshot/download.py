@@ -80,6 +80,7 @@ class SnapshotDownload:
         space: DiskReserve,
         config: RaftConfig,
         metrics: ClusterMetrics,
+        await_space: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         self._layouts = layouts
         self._packs = packs
@@ -93,7 +94,7 @@ class SnapshotDownload:
         self._wanted: dict[int, frozenset[bytes]] = {}
         self._progress: dict[int, core_pb2.CatchUpProgress] = {}
         # With a tier: returns when evictions have freed so many bytes. Raises Unavailable.
-        self.await_space: Callable[[int], Awaitable[None]] | None = None
+        self._await_space = await_space
 
     def progress(self, group: int) -> core_pb2.CatchUpProgress | None:
         """Returns the progress of the group's incoming snapshot; None without one."""
@@ -148,9 +149,9 @@ class SnapshotDownload:
         try:
             self._space.check_new(size_bytes)
         except StorageFull:
-            if self.await_space is None:
+            if self._await_space is None:
                 raise
-            await self.await_space(size_bytes)
+            await self._await_space(size_bytes)
 
     # ---- the database
 

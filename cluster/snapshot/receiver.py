@@ -20,6 +20,7 @@ import dataclasses
 import logging
 import time
 from collections.abc import (
+    Awaitable,
     Callable,
     Mapping,
     MutableMapping,
@@ -99,11 +100,12 @@ class SnapshotReceiver(SnapshotDownload):
         metrics: ClusterMetrics,
         on_fatal: Callable[[BaseException], None],
         is_damaged: Callable[[int], bool],
+        host: Callable[[], RaftHost],
+        await_space: Callable[[int], Awaitable[None]] | None,
     ) -> None:
         """`stores` gets the new store of a group; `locks` keep others away from the old store.
 
-        The code that creates the engine sets `host` later, because the engine needs this object
-        first.
+        `host` is a function, because the Raft host needs this object first.
         """
         super().__init__(
             layouts=layouts,
@@ -114,6 +116,7 @@ class SnapshotReceiver(SnapshotDownload):
             space=space,
             config=config,
             metrics=metrics,
+            await_space=await_space,
         )
         self._replica_id = replica_id
         self._stores = stores
@@ -124,7 +127,7 @@ class SnapshotReceiver(SnapshotDownload):
         self._failures: dict[int, _Failures] = {}
         self._running: dict[int, asyncio.Task[None]] = {}
         self._switches: set[asyncio.Task[bool]] = set()
-        self.host: RaftHost | None = None
+        self._host = host
         # A damaged replica ignores the leader's offers, because only a sound peer may repair it.
         self._is_damaged = is_damaged
 
@@ -228,8 +231,7 @@ class SnapshotReceiver(SnapshotDownload):
         The `lost` packs need not be on this disk.
         """
         manifest = staged.manifest
-        host = self.host
-        assert host is not None
+        host = self._host()
         index, term = manifest.index, manifest.term
 
         try:

@@ -68,6 +68,7 @@ class SnapshotSource:
         space: DiskReserve,
         metrics: ClusterMetrics,
         is_in_doubt: Callable[[int], bool],
+        is_cramped: Callable[[], bool],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """`locks` keep a group's store from being replaced. `founding` is the configuration of a
@@ -83,7 +84,7 @@ class SnapshotSource:
         self._copies: dict[int, list[_Copy]] = {group: [] for group in layouts}
         # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
         # itself, and so would the next one.
-        self.is_cramped: Callable[[], bool] = lambda: False
+        self._is_cramped = is_cramped
 
     def pinned_index(self, group: int) -> int | None:
         """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""
@@ -223,7 +224,7 @@ class SnapshotSource:
 
     def _expire(self, group: int) -> None:
         """Removes copies that no replica has used for a while."""
-        now, kept_s = self._monotonic(), KEPT_S_MIN if self.is_cramped() else KEPT_S
+        now, kept_s = self._monotonic(), KEPT_S_MIN if self._is_cramped() else KEPT_S
         for copy in list(self._copies[group]):
             idle = not copy.readers and now >= copy.used_at + kept_s
             if idle or now >= copy.made_at + _KEPT_S_MAX:

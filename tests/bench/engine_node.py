@@ -27,8 +27,9 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from quorepo.cluster import core
+from quorepo.cluster import core, core_wiring
 from quorepo.cluster.apply import ApplyThread
+from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, Outcome, PackNeed, Proposal
@@ -55,8 +56,8 @@ class _KnownHost(RaftHost):
 class _KeyValueApply(ApplyThread):
     """Apply, but for the last group, whose state is a dictionary."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(*arguments, **named)
         self.values: dict[bytes, bytes] = {}
 
     def _apply(self, group: int, batch: Sequence[Entry]) -> None:
@@ -126,12 +127,12 @@ class Load:
             return
         future: Future[Any]
         if self._kind == "read":
-            future = self._host.read_index(core.GROUP_STORAGE, _TIMEOUT_S)
+            future = self._host.read_index(GROUP_STORAGE, _TIMEOUT_S)
         elif self._kind == "put":
             value = b"bench/%05d=" % client + b"x" * _VALUE_BYTES
             future = self._host.propose(put_group(), value, _TIMEOUT_S)
         else:
-            future = self._host.propose(core.GROUP_STORAGE, update(client), _TIMEOUT_S)
+            future = self._host.propose(GROUP_STORAGE, update(client), _TIMEOUT_S)
         future.add_done_callback(functools.partial(self._answered, client, now))
 
     def _answered(self, client: int, started: float, future: Future[Any]) -> None:
@@ -202,8 +203,10 @@ def serve_commands() -> None:
 
 def main() -> int:
     """The command line, as the supervisor gives it to the product's core."""
-    vars(core).update(RaftHost=_KnownHost, ApplyThread=_KeyValueApply, StagedPackGate=_KeyValueGate)
-    vars(core)["GROUPS"] = tuple(range(_GROUPS))
+    vars(core_wiring).update(
+        RaftHost=_KnownHost, ApplyThread=_KeyValueApply, StagedPackGate=_KeyValueGate
+    )
+    vars(core)["GROUPS"] = vars(core_wiring)["GROUPS"] = tuple(range(_GROUPS))
     sys.argv[1:] = ["--config", sys.argv[1], "--runtime-dir", sys.argv[2]]
     threading.Thread(target=serve_commands, name="bench", daemon=True).start()
     return core_main.main()

@@ -104,7 +104,15 @@ class PackFiles:
 
     def begin(self) -> None:
         """Apply begins; its thread is never started."""
-        self._apply = ApplyThread(self.stores, self.layouts, _never, cast(Any, self), self.held)
+        self._apply = ApplyThread(
+            self.stores,
+            self.layouts,
+            _never,
+            cast(Any, self),
+            self.held,
+            on_change=lambda: None,
+            on_difference=lambda *_: None,
+        )
         for group in self.layouts:
             self._apply.resume(group)
             self.check(group)

@@ -104,7 +104,12 @@ class FakeCore:
         self.evict, self.claim_tier, self.store = self.tier.evict, self.tier.claim, self.tier.store
         self.checked = _Outcomes()
         self._checks = ReplacementChecks(
-            self._layouts, _OnDisk(self._layouts), StorageLimits(), self.checked
+            self._layouts,
+            _OnDisk(self._layouts),
+            StorageLimits(),
+            self.checked,
+            cold=lambda: None,
+            votes=lambda group: True,
         )
 
         if not self._stores[0].applied_index:

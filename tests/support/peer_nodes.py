@@ -163,7 +163,7 @@ class Node:
         self.layout.create()
         self.held = DurablePacks.scan({GROUP: self.layout})
         self.fatal: list[FatalError] = []
-        self.clients = PeerClients(self.credentials, KEEPALIVE)
+        self.clients = PeerClients(self.credentials, KEEPALIVE, route=self._route)
         pack_limits = pack_limits or PackLimits(retry_interval_s=0.01)
         layouts = {GROUP: self.layout}
         links = PeerLinks(self.clients)
@@ -176,10 +176,17 @@ class Node:
             held=self.held,
             metrics=self.metrics,
             limits=pack_limits,
+            check_replacement=None,
+            check_space=lambda size_bytes: None,
+            reclaim_space=None,
         )
         self.host = "127.0.0.1"  # that it announces
         self.ip = "127.0.0.1"  # where it listens
         self.port = 0
+        self.transport = None  # until `start`
+
+    def _route(self, peer: PeerAddress) -> str:
+        return self.transport.route(peer) if self.transport else ""
 
     @property
     def address(self) -> str:
@@ -216,7 +223,6 @@ class Node:
             on_connected=self.clients.revive,
             levels=self.levels,
         )
-        self.clients.route = self.transport.route
         self.transport.start(self.inbox)
         if self.direct:
             self.transport.listen(self.ip, 0)

@@ -83,9 +83,12 @@ class ArchiveFeed:
         groups: Sequence[int],
         space: DiskReserve,
         cluster_id: str,
+        *,
+        has_tier: bool,
+        sweep_held_s: Callable[[], float],
     ) -> None:
-        self.has_tier = False
-        self.sweep_held_s: Callable[[], float] = float  # see `Sweeper.held_by_base_s`
+        self._has_tier = has_tier
+        self._sweep_held_s = sweep_held_s  # see `Sweeper.held_by_base_s`
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
@@ -152,7 +155,7 @@ class ArchiveFeed:
             requests=[request for request, _ in self._requests.values()],
         )
         view.MergeFrom(self._known)
-        if (held_s := self.sweep_held_s()) and (held_s > _SWEEP_PATIENCE_S or self._space.low()):
+        if (held_s := self._sweep_held_s()) and (held_s > _SWEEP_PATIENCE_S or self._space.low()):
             view.sweep_held_ms = int(1000 * held_s)
         for number, backlog in self._backlogs.items():
             status, group = self._host.status(number), view.groups[number]
@@ -180,7 +183,7 @@ class ArchiveFeed:
         self._known.journal_used = extent.journal_bytes / max(1, bytes_max)
         usable_bytes = self._space.free_bytes() - self._space.reserve_bytes
         is_disk_low = usable_bytes < _FREE_BYTES_MIN or self._space.low()
-        if self.has_tier and now_ms() - self._backlogs[group].oldest_ms < _CACHE_PATIENCE_MS:
+        if self._has_tier and now_ms() - self._backlogs[group].oldest_ms < _CACHE_PATIENCE_MS:
             is_disk_low = False  # with a tier, low space is normal and must not cause a gap
         if extent.journal_bytes > bytes_max or is_disk_low:
             return None

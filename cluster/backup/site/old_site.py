@@ -38,7 +38,8 @@ class OldSite:
         asyncio.run(self._ask_all())
 
     async def _ask_all(self) -> None:
-        clients, asked = PeerClients(self._credentials), set[str]()
+        clients = PeerClients(self._credentials, route=lambda _peer: "")  # no Raft runs here
+        asked = set[str]()
         try:
             while new := self._members.keys() - asked:
                 asked |= new

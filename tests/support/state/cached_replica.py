@@ -54,7 +54,15 @@ class CachedReplica(SweptReplica):
         self.held, self._results = DurablePacks.scan(layouts), queue.Queue()
         self.metrics = metrics = ClusterMetrics(CollectorRegistry())
         observer = SimpleNamespace(applied=lambda *_: None)
-        self._apply = ApplyThread(stores, layouts, self._results.put, observer, self.held)
+        self._apply = ApplyThread(
+            stores,
+            layouts,
+            self._results.put,
+            observer,
+            self.held,
+            on_change=lambda: None,
+            on_difference=lambda *_: None,
+        )
         self._apply.start(lambda group, index, results: self._results.put(results[index]))
         self.stores = TierAndArchive(
             StoreSection(url=self.tier.as_uri(), key_file=self.key_file),

@@ -69,7 +69,13 @@ class _Replica(SweptReplica):
         for digest in coming:
             self.held.expect(GROUP, digest)
         thread = ApplyThread(
-            {GROUP: self.store}, {GROUP: self.layout}, _never, cast(Any, self), self.held
+            {GROUP: self.store},
+            {GROUP: self.layout},
+            _never,
+            cast(Any, self),
+            self.held,
+            on_change=lambda: None,
+            on_difference=lambda *_: None,
         )
         thread.resume(GROUP)
         self.actions = thread._actions[GROUP]

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.core_parts import apply_thread
 from support.state.state_log import Log
 
-from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.storage.disk.layout import GroupLayout
@@ -49,7 +49,7 @@ def test_pause_waits_for_the_batch_in_hand_and_forgets_what_is_queued(
     observer: Any = type("Observer", (), {"applied": lambda *_: None})()
     fatal: list[BaseException] = []
     layouts = {GROUP: GroupLayout(tmp_path, GROUP)}
-    apply = ApplyThread({GROUP: store}, layouts, fatal.append, observer, DurablePacks())
+    apply = apply_thread({GROUP: store}, layouts, fatal.append, observer, DurablePacks())
     apply.start(lambda *_: None)
     apply.submit(GROUP, log.entries[:1])
     assert store.begun.wait(60)

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 import pytest
+from support.core_parts import core_service
 
-from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import NotFound, QuorepoError, Rejected, Unavailable
@@ -42,10 +42,8 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
     error: QuorepoError, code: grpc.StatusCode
 ) -> None:
     """`repo optimize` failed when a leader died meanwhile."""
-    anything: Any = None
-    service = CoreService(anything, anything, anything)
-    failing: Any = Failing(error)
-    service.serve(anything, failing, failing, {}, anything, states=None, fence=None)
+    failing = Failing(error)
+    service = core_service(driver=failing, packs=failing)
     context: Any = Context()
     with pytest.raises(AssertionError, match=str(code)):
         await service.ReplicatePack(core_pb2.ReplicatePackRequest(group=1), context)
@@ -56,8 +54,7 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
     [(NodePhase.REMOVED, "was removed"), (NodePhase.WRONG_DISK, "refuses its disk")],
 )
 async def test_a_node_that_is_out_of_the_cluster_tells_readers_so(phase: str, cause: str) -> None:
-    anything: Any = None
-    service = CoreService(lambda: core_pb2.CoreStatus(phase=phase), anything, anything)
+    service = core_service(lambda: core_pb2.CoreStatus(phase=phase))
     context: Any = Context()
     with pytest.raises(AssertionError, match=cause):
         await service.ReadIndex(core_pb2.CoreReadIndexRequest(groups=[1], timeout_ms=5), context)

@@ -5,10 +5,10 @@ import collections
 from types import SimpleNamespace
 
 import pytest
+from support.core_parts import proposal_driver
 
 from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.packs.copies import brief_cause
-from quorepo.cluster.proposals import ProposalDriver
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull, Unavailable
@@ -33,7 +33,7 @@ class Peers:
             for name in (*VOTERS, "learner")
         ]
         status = SimpleNamespace(leader="leader", configuration=SimpleNamespace(replicas=replicas))
-        self.driver = ProposalDriver(
+        self.driver = proposal_driver(
             SimpleNamespace(status=lambda _: status), self, self, "me", None
         )
         self.copies = LfsCopies(self.driver, self, self, self, {1: layout})

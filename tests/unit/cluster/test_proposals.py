@@ -12,9 +12,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.core_parts import core_service, proposal_driver
 
 from quorepo.cluster import proposals
-from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed, Proposal, ReplicaStatus
@@ -79,10 +79,10 @@ class Ignored:
         pass
 
 
-def driver(host: FakeHost, stager: FakeStager | None = None) -> ProposalDriver:
+def driver(host: FakeHost, stager: FakeStager | None = None, **more: Any) -> ProposalDriver:
     any_host: Any = host
     stager = stager or FakeStager()
-    return ProposalDriver(any_host, stager, stager, ME, Ignored())
+    return proposal_driver(any_host, stager, stager, ME, Ignored(), **more)
 
 
 def command(packs: int = 0) -> log_pb2.Command:
@@ -114,8 +114,7 @@ async def test_request_is_certainly_not_applied_only_if_no_attempt_was_unknown()
 async def test_the_bytes_of_the_edge_are_checked_and_go_into_the_log_unchanged() -> None:
     host = FakeHost(APPLIED)
     unused: Any = None
-    service = CoreService(unused, unused, unused)
-    service.serve(unused, driver(host), unused, {1: unused}, unused, states=None, fence=None)
+    service = core_service(driver=driver(host), stores={1: unused})
     # The version stands twice; serializing the command again would drop one.
     payload = command().SerializeToString() + log_pb2.Command(version=1).SerializeToString()
     requests = [
@@ -253,7 +252,7 @@ class NarrowStager(FakeStager):
 @pytest.mark.parametrize("can_pull", [True, False], ids=["new", "older"])
 async def test_one_of_a_learners_slow_copies_goes_on_and_the_others_pull_if_they_can(can_pull):
     stager = NarrowStager((ME, OTHER, THIRD), can_pull)
-    learner = ProposalDriver(FakeHost(APPLIED), stager, stager, "far@d", Ignored())
+    learner = proposal_driver(FakeHost(APPLIED), stager, stager, "far@d", Ignored())
     large = dataclasses.replace(NEED, pack_bytes=10**8)
     copying = asyncio.create_task(learner.replicate_pack(1, large, 60))
     await stager.cancelled.wait()
@@ -306,8 +305,9 @@ async def test_a_write_waits_only_as_long_as_a_voter_catches_up(monkeypatch, end
         return GroupStatus(group, "leader", leader, 1, 1, 1, 1, configuration(), (voter,))
 
     host.propose, host.status = lambda *_: attempt, status
-    driving = driver(host)
-    driving.advanced_at = lambda *_: -math.inf if ended == "progress" else time.monotonic()
+    driving = driver(
+        host, advanced_at=lambda *_: -math.inf if ended == "progress" else time.monotonic()
+    )
     writing = asyncio.create_task(driving.propose(1, command(), 0.1))
     assert not (await asyncio.wait([writing], timeout=0.2))[0]
     if (ended := end) == "applied":

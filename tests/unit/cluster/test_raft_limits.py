@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 from support.configured_keys import configured_keys
+from support.core_parts import snapshot_receiver
 from support.edge import edge_config
 from support.raft.raft_cluster import Cluster, voter
 
@@ -25,7 +26,6 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, LogExtent, Outcome, RaftConfig
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -390,7 +390,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
     nothing: Any = None
     packs: Any = SimpleNamespace(fetch=fetch)
     space: Any = SimpleNamespace(check_new=lambda size=0: None)
-    receiver = SnapshotReceiver(
+    receiver = snapshot_receiver(
         replica_id="n2@d2", layouts={GROUP: GroupLayout(tmp_path, GROUP)}, stores={}, locks={},
         apply=nothing, packs=packs, held=DurablePacks(), clients=nothing, space=space,
         files=nothing, config=configured(snapshot_fetches_max=key),

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from support.core_parts import report_of, reported_parts
 
 from quorepo.cluster import node_report
-from quorepo.cluster.node_report import NodeReport
 from quorepo.cluster.raft.interface import GroupStatus
 from quorepo.internal.v1 import log_pb2
 
@@ -30,13 +30,13 @@ def group(number, **changes):
 
 def says(allowed=True, wrong_disk=None, installs=False, formed=True, **changes):
     groups = {0: group(0), 1: group(1, **changes)}
-    view = NodeReport(
-        groups=(0, 1), version="", ssh_address="", registry=None, metrics=None, levels=None,
-        formation=SimpleNamespace(identity=SimpleNamespace(node="n1", replica_id=ME)),
-        space=None, probe=None, serve_without_majority=allowed, wrong_disk=wrong_disk,
-        host=SimpleNamespace(status=groups.__getitem__) if formed else None,
+    parts = reported_parts(
+        host=SimpleNamespace(status=groups.__getitem__),
         maintenance=SimpleNamespace(installs_snapshot=lambda: installs),
-    )  # fmt: skip
+    )
+    view = report_of(
+        "n1", ME, parts if formed else None, serve_without_majority=allowed, wrong_disk=wrong_disk
+    )
     return view._serves_without_majority()
 
 
@@ -67,12 +67,9 @@ def test_any_other_serves_nobody(situation):
 def test_a_started_node_serves_once_every_living_member_has_found_it(why, monkeypatch):
     now, unheard = [0.0], {"n3@1"}
     monkeypatch.setattr(node_report, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    view = NodeReport(
-        groups=(0, 1), version="", ssh_address="", registry=None, metrics=None, levels=None,
-        formation=SimpleNamespace(identity=SimpleNamespace(node="n1", replica_id=ME)),
-        space=None, probe=None, serve_without_majority=False, registered=True,
-        host=SimpleNamespace(status=group), unheard=lambda: unheard,
-    )  # fmt: skip
+    transport = SimpleNamespace(unheard=lambda: unheard)
+    parts = reported_parts(host=SimpleNamespace(status=group), transport=transport)
+    view = report_of("n1", ME, parts)
     assert view._phase() == "catching-up"
     if why == "the member calls":
         unheard.clear()

@@ -6,10 +6,11 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+from support.core_parts import archive_feed
 from support.edge import edge_config
 
 from quorepo.cluster.backup.archive import core_feed
-from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
+from quorepo.cluster.backup.archive.core_feed import FeedSettings
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import NodeIdentity
@@ -80,8 +81,7 @@ def test_a_failed_verification_asks_for_a_new_base_of_a_checked_state():
 )
 def test_a_base_that_holds_the_sweep_back_is_named(held_s, is_short, is_told):
     space = SimpleNamespace(low=lambda: is_short)
-    feed = ArchiveFeed(FeedSettings(URL, 1000), None, [], space, "")
-    feed.sweep_held_s = lambda: held_s
+    feed = archive_feed(FeedSettings(URL, 1000), None, [], space, "", sweep_held_s=lambda: held_s)
     status = backup_status(cluster(sweep_held_ms=feed.describe().sweep_held_ms), CONFIG)
     assert [one.kind for one in status.problems] == ["backup_backlog"] * is_told
 
@@ -125,7 +125,7 @@ def test_a_follower_keeps_its_journal_within_the_limits():
         space = SimpleNamespace(
             free_bytes=lambda: free_bytes, reserve_bytes=1 << 30, low=lambda: is_low
         )
-        feed = ArchiveFeed(FeedSettings(URL, 1000), host, [0], space, "")
+        feed = archive_feed(FeedSettings(URL, 1000), host, [0], space, "")
         for url, term, index in heard:
             told = {"url": url, **led(leading_term=term, progress={"index": index})}
             feed.hear([core_pb2.CoreStatus(backup=told)])
@@ -141,8 +141,8 @@ def test_a_follower_keeps_its_journal_within_the_limits():
 
 def test_evictions_leave_no_gap_unless_the_archiver_is_far_behind(monkeypatch):
     space = SimpleNamespace(free_bytes=lambda: 0, reserve_bytes=1000, low=lambda: True)
-    feed, extent = ArchiveFeed(FeedSettings(URL, 1000), None, [0], space, ""), (1, 9, 9, 0, 10, 1)
-    feed.has_tier = True
+    feed = archive_feed(FeedSettings(URL, 1000), None, [0], space, "", has_tier=True)
+    extent = (1, 9, 9, 0, 10, 1)
     assert feed.pinned_index(0, LogExtent(*extent)) == 1
     later_ms = core_feed.now_ms() + 60_000
     monkeypatch.setattr(core_feed, "now_ms", lambda: later_ms)

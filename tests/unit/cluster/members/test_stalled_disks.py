@@ -32,7 +32,8 @@ class Disks:
         self._sync_s = sync_s
         chance = random.Random(seed)
         self._probes = {
-            node: DiskProbe(tmp_path, monotonic=lambda: self.now) for node in self.model.nodes
+            node: DiskProbe(tmp_path, oldest_pack_write_s=float, monotonic=lambda: self.now)
+            for node in self.model.nodes
         }
         self._writes = {}  # by node: when the running one began, and when it ends
         self._due = {node: chance.randrange(8) * TICK_S for node in self.model.nodes}
@@ -132,7 +133,7 @@ def test_a_stall_that_follows_the_leadership_moves_it_ever_more_rarely(tmp_path)
 
 async def test_the_probe_reports_a_hung_write_but_no_pause_of_the_machine(tmp_path, monkeypatch):
     now, released = 0.0, threading.Event()
-    probe = DiskProbe(tmp_path, monotonic=lambda: now)
+    probe = DiskProbe(tmp_path, oldest_pack_write_s=float, monotonic=lambda: now)
     monkeypatch.setattr(probe, "_write", lambda: released.wait() and 0.0)
 
     def told():

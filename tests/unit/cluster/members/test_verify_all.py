@@ -1,13 +1,15 @@
 """`cluster verify` compares the states, starts all scrubs, and names whom it has left out."""
 
 import asyncio
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from quorepo.cluster.members import member_calls
-from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.members.member_calls import LocalMember, MemberCalls
 from quorepo.internal.v1.core_pb2 import CoreNodeVerification, CoreVerifyRequest
+from quorepo.internal.v1.log_pb2 import Configuration, Replica
 
 
 class Members:
@@ -19,9 +21,17 @@ class Members:
         self.behind = set()
         self.may_compare = asyncio.Event()
 
-        self.calls = MemberCalls("n1", dict.fromkeys(("n1", "n2", "n3"), "address"), self)
-        self.calls.verify_here = lambda request: self._answer("n1", request)
-        self.calls.states = self
+        replicas = [Replica(node=node, peer_address="address") for node in ("n1", "n2", "n3")]
+        status = SimpleNamespace(configuration=Configuration(replicas=replicas))
+        local = LocalMember(
+            host=SimpleNamespace(status=lambda group: status),
+            groups=[0],
+            replica_id="n1@a",
+            verify=lambda request: self._answer("n1", request),
+            compare_states=self.compare,
+            round_trip_s=lambda node: 0.0,
+        )
+        self.calls = MemberCalls("n1", {}, self, lambda: local)
 
     async def compare(self):
         await self.may_compare.wait()

@@ -185,6 +185,7 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
         founding=founding,
         space=space,
         is_in_doubt=lambda _: False,
+        is_cramped=lambda: is_cramped,
         monotonic=lambda: now_s,
     )
     sweeper = Sweeper(
@@ -194,7 +195,7 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
     )  # fmt: skip
     assert (await source.open(peer_pb2.OpenSnapshotRequest(group=GROUP))).pack_count == 1
     replica.apply(stored(THREE))
-    source.is_cramped, now_s = lambda: is_cramped, kept_s - 1
+    now_s = kept_s - 1
     journal = await sweeper.packs_in_log(GROUP)
     assert await sweeper.let_go(GROUP, {ONE, THREE}, *journal) == {ONE}
     now_s = kept_s

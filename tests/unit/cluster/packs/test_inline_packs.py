@@ -15,17 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.core_parts import apply_thread, pack_gate, proposal_driver, replacement_checks
 from support.state.state_log import Log, transaction, update
 from support.waiting import PATIENCE_S
 
-from quorepo.cluster.apply import ApplyThread, DiskActions
+from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.packs import durable_packs as held_module
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
+from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.packs.inline_packs import restore_packs, split_inline_packs, sync_packs_now
-from quorepo.cluster.packs.replacements import ReplacementChecks
-from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
 from quorepo.cluster.raft.journal import Journal
@@ -323,7 +322,7 @@ def test_files_are_durable_before_the_log_goes_for_a_snapshot(disk: Disk) -> Non
     nobody: Any = None
     observer: Any = type("Observer", (), {"pack_stored": lambda *_: None})()
     stores, layouts = {GROUP: disk.store}, {GROUP: disk.layout}
-    apply = ApplyThread(stores, layouts, nobody, observer, DurablePacks())
+    apply = apply_thread(stores, layouts, nobody, observer, DurablePacks())
     apply.resume(GROUP)
     (last,) = disk.log.entries[-1:]
     disk.store.apply_batch([last], apply._actions[GROUP])
@@ -337,9 +336,11 @@ def test_a_change_is_counted_before_the_engine_hears_of_it(disk: Disk) -> None:
     nobody: Any = None
     told = {"applied": lambda *_: None, "pack_stored": lambda *_: None}
     observer: Any = type("Observer", (), told)()
-    apply = ApplyThread({GROUP: disk.store}, {GROUP: disk.layout}, nobody, observer, DurablePacks())
     happened: queue.Queue[str] = queue.Queue()
-    apply.on_change = lambda: happened.put("changed")
+    apply = apply_thread(
+        {GROUP: disk.store}, {GROUP: disk.layout}, nobody, observer, DurablePacks(),
+        on_change=lambda: happened.put("changed"),
+    )  # fmt: skip
     apply.start(lambda *_: happened.put("applied"))
     assert happened.get(timeout=PATIENCE_S) == "changed"  # by what came before
     apply.submit(GROUP, disk.log.entries[-1:])
@@ -403,13 +404,13 @@ async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied
 ) -> None:
     held = DurablePacks()
     fetcher: Any = None
-    gate = StagedPackGate(held, fetcher, asyncio.get_running_loop(), lambda *_: [])
+    gate = pack_gate(held, fetcher, asyncio.get_running_loop(), lambda *_: [])
     assert gate.missing(GROUP, command(push(3)).SerializeToString()) == []
     assert held.is_expected(GROUP, inline(3).digest)
     assert not held.has(GROUP, inline(3).digest)
     observer: Any = None
     observer = type("Observer", (), {"replacement_checked": lambda *_: None})()
-    checks = ReplacementChecks({GROUP: disk.layout}, held, StorageLimits(), observer)
+    checks = replacement_checks({GROUP: disk.layout}, held, StorageLimits(), observer)
     body = log_pb2.ReplacePacks(
         repository_id=REPOSITORY, removed=[inline(3).digest],
         object_format=log_pb2.OBJECT_FORMAT_SHA1,
@@ -477,7 +478,9 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
     stager = Stager()
     levels = Levels()
     levels.cluster = LEVEL
-    driver = ProposalDriver(host, stager, stager, "n1@a", Ignored(), levels, bytes_max)
+    driver = proposal_driver(
+        host, stager, stager, "n1@a", Ignored(), levels=levels, command_bytes_max=bytes_max
+    )
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert answer.outcome is Outcome.APPLIED
     (proposed,) = host.proposed
@@ -490,7 +493,9 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
 async def test_a_pack_that_could_not_be_taken_out_was_certainly_not_applied() -> None:
     host: Any = Host()
     stager = Stager(Unavailable("disk"))
-    driver = ProposalDriver(host, stager, stager, "n1@a", Ignored(), Levels(), 1000)
+    driver = proposal_driver(
+        host, stager, stager, "n1@a", Ignored(), levels=Levels(), command_bytes_max=1000
+    )
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert (answer.outcome, answer.reason, host.proposed) == (Outcome.NOT_APPLIED, "disk", [])
 

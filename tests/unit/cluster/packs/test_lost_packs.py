@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.core_parts import apply_thread
 from support.state.state_log import REPOSITORY, Body, Log, pack, transaction, update
 
-from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_repair import PackRepair
@@ -66,7 +66,7 @@ class Node:
         self.held = DurablePacks.scan({GROUP: self.layout})
         self.repair = self._repair() if repairs else None
         observer: Any = type("Observer", (), {"applied": lambda *_: None})()
-        self._apply = ApplyThread(
+        self._apply = apply_thread(
             {GROUP: self.store}, {GROUP: self.layout}, self._end, observer, self.held
         )
         self._done = threading.Semaphore(0)

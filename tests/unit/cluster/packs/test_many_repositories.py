@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.core_parts import apply_thread, pack_gate
 from support.state.counted_checks import read_span
 from support.state.state_log import REPOSITORY, Machine, RecordingFiles, pack, transaction, update
 from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
@@ -20,7 +21,6 @@ from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs import pack_repair, rate_limit, sweep
 from quorepo.cluster.packs.durable_packs import DurablePacks
-from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.replica_maintenance import ReplicaMaintenance
@@ -293,7 +293,7 @@ def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(templat
 def restart(replica):
     layouts = {GROUP: replica.layout}
     replica.held = DurablePacks.scan(layouts)
-    thread = apply.ApplyThread({GROUP: replica.store}, layouts, pytest.fail, None, replica.held)
+    thread = apply_thread({GROUP: replica.store}, layouts, pytest.fail, None, replica.held)
     thread.start(pytest.fail)
     thread.stop()
     return thread
@@ -320,7 +320,7 @@ def test_after_a_start_the_gate_passes_only_packs_that_are_on_the_disk(template)
     restart(replica)
     replica.held.discard(GROUP, damaged.digest)
     entry = replica.log.command(transaction(update("refs/heads/c", 3), packs=packs))
-    needs = StagedPackGate(replica.held, None, None, None).missing(GROUP, entry.data)
+    needs = pack_gate(replica.held, None, None, None).missing(GROUP, entry.data)
     assert [need.digest for need in needs] == [one.digest for one in packs[1:]]
 
 
@@ -337,7 +337,8 @@ async def test_what_a_crash_left_is_retired_in_the_background(template, monkeypa
     thread = restart(replica)
     replica.store.apply_batch([replica.log.command(delete(pruned))], thread._actions[GROUP])
     assert not replica.layout.deleted_pack_paths(pruned, SHARED.digest)[0].exists()
-    await ReplicaMaintenance._tidy(SimpleNamespace(locks={GROUP: asyncio.Lock()}, _apply=thread))
+    snapshots = SimpleNamespace(locks={GROUP: asyncio.Lock()})
+    await ReplicaMaintenance._tidy(SimpleNamespace(_snapshots=snapshots, _apply=thread))
     assert list(repository_ids(replica.layout)) == [living]
 
 

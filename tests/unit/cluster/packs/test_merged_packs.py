@@ -4,9 +4,10 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from support.core_parts import archive_feed
 from support.virtual_time import run_in_virtual_time
 
-from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
+from quorepo.cluster.backup.archive.core_feed import FeedSettings
 from quorepo.cluster.packs import merged_packs
 from quorepo.cluster.raft.interface import ReplicaStatus
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -31,7 +32,7 @@ async def test_the_slowest_of_edge_follower_and_backup_decides(
     replicas = [ReplicaStatus("n2@disk", "n2", True, *follower)]
     status = SimpleNamespace(role="leader", first_index=3, replicas=replicas)
     host, full = SimpleNamespace(status=lambda group: status), DiskReserve(tmp_path, 2**62)
-    feed = ArchiveFeed(FeedSettings("file:///archive", 1000), host, [1], full, "")
+    feed = archive_feed(FeedSettings("file:///archive", 1000), host, [1], full, "")
     for name, value in archived.items():
         setattr(feed._known.groups[1].progress, name, value)
     asked = set()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.core_parts import pack_gate
 from support.jobs import run_job
 from support.peer_nodes import Node
 from support.repositories.merging import prune_job
@@ -70,9 +71,12 @@ class Setup:
         self.digests = list(self.packs.digests)
         self.held = DurablePacks.scan({GROUP: self.layout})
         self.observed = Observed()
+        self.cold = None
+        self.votes = True
         self.checks = ReplacementChecks(
-            {GROUP: self.layout}, self.held, StorageLimits(), self.observed
-        )
+            {GROUP: self.layout}, self.held, StorageLimits(), self.observed,
+            cold=lambda: self.cold, votes=lambda group: self.votes,
+        )  # fmt: skip
 
     def merged(self, digests: list[bytes] | None = None) -> IngestResult:
         chosen = PackCache().open(
@@ -115,11 +119,10 @@ def setup(tmp_path: Path) -> Setup:
 
 
 def gate_of(setup: Setup, arrived: asyncio.Event) -> StagedPackGate:
-    gate = StagedPackGate(
-        setup.held, NoFetcher(), asyncio.get_running_loop(), lambda *_: [], setup.checks
-    )
-    gate.packs_arrived = lambda group: arrived.set()
-    return gate
+    return pack_gate(
+        setup.held, NoFetcher(), asyncio.get_running_loop(), lambda *_: [],
+        checks=setup.checks, packs_arrived=lambda group: arrived.set(),
+    )  # fmt: skip
 
 
 async def test_a_long_check_renews_the_retention_of_its_pack(setup: Setup, monkeypatch) -> None:
@@ -187,10 +190,10 @@ class SlowFetcher:
 async def test_replacement_behind_a_waiting_entry_is_checked_once(setup: Setup) -> None:
     """It was looked at early, judged by the packs that were there, and judged again at its turn."""
     fetcher, arrived = SlowFetcher(setup), asyncio.Event()
-    gate = StagedPackGate(
-        setup.held, fetcher, asyncio.get_running_loop(), lambda *_: [], setup.checks
-    )
-    gate.packs_arrived = lambda group: arrived.set()
+    gate = pack_gate(
+        setup.held, fetcher, asyncio.get_running_loop(), lambda *_: [],
+        checks=setup.checks, packs_arrived=lambda group: arrived.set(),
+    )  # fmt: skip
     data = setup.command(setup.merged()).SerializeToString()
     setup.held.discard(GROUP, setup.digests[0])
     addition = log_pb2.PackAddition(digest=setup.digests[0], index_digest=bytes(32))
@@ -577,7 +580,7 @@ class Cold:
 
 @pytest.mark.parametrize("prune_at", [None, 1])
 async def test_the_gate_waits_for_no_store(setup: Setup, prune_at: int | None) -> None:
-    setup.checks.cold = cold = Cold()
+    setup.cold = cold = Cold()
     cold.problem = "the store is down"
     arrived = asyncio.Event()
     gate = gate_of(setup, arrived)
@@ -590,13 +593,13 @@ async def test_the_gate_waits_for_no_store(setup: Setup, prune_at: int | None) -
 
 async def test_only_a_check_with_loaded_packs_counts_for_the_majority(setup: Setup) -> None:
     checks, wrong = setup.checks, setup.command(setup.merged(setup.digests[:2])).replace_packs
-    checks.cold = cold = Cold()
+    setup.cold = cold = Cold()
     await checks.check(GROUP, wrong, at_gate=True)
-    checks.votes = lambda group: False
+    setup.votes = False
     with pytest.raises(Unavailable, match="learner"):
         await checks.check(GROUP, wrong, ahead=True)
     assert not cold.is_here
-    checks.votes = lambda group: True
+    setup.votes = True
     with pytest.raises(CorruptPack):
         await checks.check(GROUP, wrong, ahead=True)
     right = setup.command(setup.merged()).replace_packs

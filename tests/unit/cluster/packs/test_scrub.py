@@ -122,7 +122,7 @@ class Node:
             node="n1", host=Host(), layouts={GROUP: self.layout},  # type: ignore[arg-type]
             held=self.held, packs=self.others, files=self.others, repair=self.repair,
             sources=lambda group, replica: [], bytes_per_s=bytes_per_s, metrics=metrics,
-            schedule=Schedule(self.layout.data_dir, "scrub", interval_s),
+            schedule=Schedule(self.layout.data_dir, "scrub", interval_s), from_store=None,
         )  # fmt: skip
 
     def commit(self, body: Any, request: int | None = None) -> None:
@@ -214,16 +214,14 @@ def configured(
         host: Any = Host()
         packs: Any = node.others
         maintenance = ReplicaMaintenance(
-            replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,
-            apply=SimpleNamespace(), packs=packs, clients=nothing,  # type: ignore[arg-type]
-            raft=RaftConfig(), retention=started[0].retention,
-            metrics=ClusterMetrics(CollectorRegistry()), on_fatal=nothing,
-            pack_sources=lambda group, replica: [], files=packs,
+            node="n1", disk=disk, host=host, apply=nothing, snapshots=mock.Mock(), states=nothing,
+            packs=packs, files=packs, pack_sources=lambda group, replica: [], from_store=None,
+            raft=RaftConfig(), retention=started[0].retention, safeguards=nothing,
+            pause=SimpleNamespace(left_s=float), backup=None,
+            metrics=ClusterMetrics(CollectorRegistry()),
         )  # fmt: skip
-        maintenance.work(host, SimpleNamespace(left_s=float), backup=None)
-        assert maintenance.scrub is not None
         repairs.append(maintenance._repair)
-        return maintenance.scrub
+        return maintenance._scrub
 
     yield made
     for repair in repairs:
@@ -633,7 +631,7 @@ async def test_a_damaged_pack_that_no_node_has_comes_from_the_store(node: Node, 
             stage_pack(node.layout, name, CONTENTS[0], index_of(CONTENTS[0]))
         return is_stored
 
-    node.scrubber.from_store = from_store
+    node.scrubber._from_store = from_store
     report = await one_pass(node.scrubber)
     assert [fault.healed for fault in report.faults] == [is_stored]
     assert node.paths(digest)[0].read_bytes() == (CONTENTS[0] if is_stored else damaged)

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from grpc import aio
+from support.core_parts import pack_gate
 from support.peer_certificates import credentials_of
 from support.peer_nodes import (
     CLUSTER,
@@ -29,7 +30,6 @@ from support.peer_nodes import (
     wait_until,
 )
 
-from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.peer.clients import PeerAddress, open_channel
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, RaftConfig
@@ -189,7 +189,7 @@ class Engine:
             journal=self.journal,
             votes_dir=directory / "votes",
             sink=self,
-            gate=StagedPackGate(any_held, self, asyncio.get_running_loop(), lambda *_: []),
+            gate=pack_gate(any_held, self, asyncio.get_running_loop(), lambda *_: []),
             transport=self,
             config=RaftConfig(),
             on_fatal=self.fatal.append,

@@ -397,7 +397,7 @@ async def test_a_pack_without_space_waits_for_evictions(lab: Lab) -> None:
     async def reclaim_space(size_bytes: int) -> None:
         freed.append(size_bytes)
 
-    two.receiver._check_space, two.receiver.reclaim_space = check, reclaim_space
+    two.receiver._check_space, two.receiver._reclaim_space = check, reclaim_space
     await one.sender.stage(two.peer, LARGE.header)
     assert_holds(two, LARGE)
     assert not two.receiver.lacks_space

@@ -10,6 +10,7 @@ import grpc
 import pytest
 import pytest_asyncio
 from grpc import aio
+from support.core_parts import peer_clients
 from support.peer_certificates import authority, credentials_of
 from support.peer_nodes import (
     KEEPALIVE,
@@ -25,7 +26,7 @@ from support.peer_nodes import (
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.peer.certificates import Credentials
-from quorepo.cluster.peer.clients import PeerAddress, PeerClients, open_channel
+from quorepo.cluster.peer.clients import PeerAddress, open_channel
 from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError
@@ -159,7 +160,7 @@ async def test_port_in_use_is_a_clear_error(lab: Lab) -> None:
 async def test_unformed_node_says_so() -> None:
     server = PeerServer(credentials=credentials_of("n1"), node=Handler())
     peer = PeerAddress("n1", f"127.0.0.1:{await server.start('127.0.0.1:0')}")
-    clients = PeerClients(credentials_of("n2"))
+    clients = peer_clients(credentials_of("n2"))
     stub: Any = clients.stub(peer)
     for call in (stub.Raft(), stub.StagePack(), stub.FetchPack(peer_pb2.FetchPackRequest())):
         assert (await call.code()).name == "UNAVAILABLE"
@@ -175,7 +176,7 @@ async def test_caller_refuses_a_server_of_another_name_or_cluster(
 ) -> None:
     """What a mixed-up cluster.peers or a spoofed address leads to; told once, not per attempt."""
     node = await lab.node("n1")
-    outsider = PeerClients(credentials_of("n2", signed_by="other", trusts="other"), KEEPALIVE)
+    outsider = peer_clients(credentials_of("n2", signed_by="other", trusts="other"), KEEPALIVE)
     mixed_up = PeerAddress("n3", node.address)
     for clients, peer, text in (
         (node.clients, mixed_up, "no certificate of node 'n3'; correct cluster.peers"),

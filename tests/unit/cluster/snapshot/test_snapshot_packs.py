@@ -9,13 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
+from support.core_parts import snapshot_receiver
 from support.forgetful_folder import ForgetfulFolder
 from support.peer_nodes import GROUP, Lab, make_pack
 
 from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.state.machine.lookups.pack_table import PackLocation
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import ensure_repository
@@ -45,7 +45,7 @@ async def nodes(tmp_path):
 
 async def pull(source, node):
     """Returns the digests that no node has."""
-    receiver = SnapshotReceiver(
+    receiver = snapshot_receiver(
         replica_id=node.replica_id, layouts={GROUP: node.layout}, stores={}, locks={}, apply=None,
         packs=node.receiver, files=node.files, held=node.held, clients=node.clients,
         config=RaftConfig(),

@@ -13,8 +13,8 @@ from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.core_parts import apply_thread, snapshot_receiver
 
-from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import RaftConfig
@@ -89,7 +89,7 @@ async def test_snapshot_of_a_newer_format_or_another_group_is_not_received(
     space: Any = SimpleNamespace(check_new=lambda size=0: None)
     clients: Any = source
     stores: Any = {GROUP: SimpleNamespace(applied_index=0)}
-    receiver = SnapshotReceiver(
+    receiver = snapshot_receiver(
         replica_id="n2@d2", layouts={GROUP: layout}, stores=stores, locks={}, apply=nothing,
         packs=nothing, files=nothing, held=nothing, clients=clients, space=space,
         config=RaftConfig(), metrics=ClusterMetrics(CollectorRegistry()), on_fatal=fatal.append,
@@ -125,11 +125,11 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: 
     held.add(GROUP, place.digest)
     fatal: list[BaseException] = []
     nothing: Any = None
-    receiver = SnapshotReceiver(
+    receiver = snapshot_receiver(
         replica_id="n2@d2", layouts={GROUP: layout}, stores={}, locks={GROUP: asyncio.Lock()},
         apply=nothing, packs=nothing, files=nothing, held=held, clients=nothing, space=nothing,
         config=RaftConfig(), metrics=ClusterMetrics(CollectorRegistry()), on_fatal=fatal.append,
-        is_damaged=lambda group: False,
+        is_damaged=lambda group: False, host=lambda: SimpleNamespace(run_on=run_on),
     )  # fmt: skip
 
     def run_on(group: int, errand: Callable[[Any], None]) -> Future[None]:
@@ -138,8 +138,6 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: 
         done.set_result(None)
         return done
 
-    host: Any = SimpleNamespace(run_on=run_on)
-    receiver.host = host
     staged: Any = SimpleNamespace(manifest=peer_pb2.SnapshotManifest(group=GROUP, index=10, term=2))
     with pytest.raises(Unavailable, match="1 packs of a snapshot were lost here"):
         await receiver._install(GROUP, staged, [place])
@@ -156,13 +154,14 @@ async def test_a_full_disk_waits_for_evictions_and_then_asks_for_the_snapshot() 
     parts |= {"files": None, "clients": source, "space": SimpleNamespace(check_new=check_new)}
     parts["is_damaged"] = lambda group: False
     metrics = ClusterMetrics(CollectorRegistry())
-    receiver = SnapshotReceiver(replica_id="n2@d2", config=RaftConfig(), metrics=metrics, **parts)
 
     async def await_space(size: int) -> None:
         assert not source.opened
         evicted.set()
 
-    receiver.await_space = await_space
+    receiver = snapshot_receiver(
+        replica_id="n2@d2", config=RaftConfig(), metrics=metrics, await_space=await_space, **parts
+    )
     receiver.offered(GROUP, 8, log_pb2.Configuration(replicas=[LEADER]), LEADER.replica_id)
     await asyncio.wait_for(evicted.wait(), 10)
     assert source.opened == 1
@@ -174,9 +173,9 @@ async def test_no_load_or_eviction_changes_a_folder_during_the_switch(tmp_path: 
     layout.create()
     layouts, stores, held = {GROUP: layout}, {GROUP: StateStore.open(layout)}, DurablePacks()
     metrics = ClusterMetrics(CollectorRegistry())
-    apply = ApplyThread(stores, layouts, pytest.fail, metrics, held)
+    apply = apply_thread(stores, layouts, pytest.fail, metrics, held)
     nothing: Any = None
-    receiver = SnapshotReceiver(
+    receiver = snapshot_receiver(
         replica_id="n2@d2", layouts=layouts, stores=stores, locks={}, apply=apply, packs=nothing,
         held=held, clients=nothing, space=nothing, config=RaftConfig(), metrics=metrics,
         files=nothing, on_fatal=pytest.fail,

@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from support.core_parts import peer_clients
 from support.peer_certificates import credentials_of
 from support.peer_nodes import wait_until
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import SHARE_ONE_INIT, Formation, FormationPlan, voter
 from quorepo.cluster.peer.authority import make_bootstrap_secret
-from quorepo.cluster.peer.clients import PeerClients
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials
 from quorepo.rpc.node.enrol import enrol
@@ -154,7 +154,7 @@ async def test_founders_with_different_secrets_are_told_to_share_one(
 ):
     founders = ("localhost:7423", founder_of_another_init)
     machine = Machine(tmp_path / "node", monkeypatch, founders)
-    clients = PeerClients(machine.start())
+    clients = peer_clients(machine.start())
     assert [one["next_step"] for one in machine.doctor(run, 11)] == [SHARE_ONE_INIT]
 
     machine.data.mkdir()

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.backup.played_core import Node
+from support.core_parts import archive_feed
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, Machine
 
@@ -44,7 +45,7 @@ class Leader:
         )
         (no_backlog := Future()).set_result(([], False))
         host = SimpleNamespace(status=self._raft_status, run_on=lambda *_: no_backlog)
-        self.feed = ArchiveFeed(FeedSettings(self.url, 1000), host, [1], None, "own")
+        self.feed = archive_feed(FeedSettings(self.url, 1000), host, [1], None, "own")
         self.feed.hear(peers)
         self.archiver = Archiver(self.config, self.node)
 

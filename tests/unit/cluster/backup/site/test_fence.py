@@ -5,6 +5,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
+from support.core_parts import core_service
 from support.state.state_log import START_MS, command, transaction, update
 
 from quorepo.cluster.backup.archive import succession
@@ -13,7 +14,6 @@ from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
 from quorepo.cluster.backup.site.inquiry import Inquiry
-from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -144,9 +144,8 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
         clock.advance(20)
         return Answer(Outcome.APPLIED, log_pb2.Result(done={}))
 
-    service = CoreService(None, None, None)
     driver = SimpleNamespace(propose=propose)
-    service.serve(None, driver, None, {1: None}, None, states=None, fence=asked(start(30)))
+    service = core_service(driver=driver, stores={1: None}, fence=asked(start(30)))
     push = command(transaction(update("refs/heads/main", 1)), 1, first_seen_ms=START_MS)
     request = core_pb2.ProposeRequest(
         group=1, timeout_ms=9000, encoded_command=push.SerializeToString()
