@@ -32,7 +32,7 @@ class Background:
         self._tasks.append(task)
         task.add_done_callback(self._ended)
 
-    def keep(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
+    def spawn_with_retry(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         """Runs work that reads a state, and starts it again whenever damage has interrupted it."""
 
         async def run_past_damage() -> None:

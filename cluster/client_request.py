@@ -11,7 +11,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.processes.logs import request_text
 
 
-def asked_as(command: log_pb2.Command) -> bytes:
+def client_request_id(command: log_pb2.Command) -> bytes:
     """The id of the client's request. A command that is a request by itself gives its own id."""
     return command.asked_as or command.request_id
 
@@ -26,4 +26,4 @@ def requests_in(payload: bytes) -> list[str]:
     except DecodeError:
         return [""]
     members = [member.command for member in command.shared_entry.members]
-    return [request_text(asked_as(one)) for one in members or [command]]
+    return [request_text(client_request_id(one)) for one in members or [command]]

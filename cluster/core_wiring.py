@@ -720,7 +720,7 @@ def _start_members(
         levels=node.levels,
     )
 
-    node.background.keep(membership.run, "membership")
+    node.background.spawn_with_retry(membership.run, "membership")
     node.background.spawn(watch.run(), "watch members")
     node.background.spawn(node.stalls.run(host, GROUPS), "watch for stalls")
     placements = _start_placements(node, host, watch)
@@ -853,7 +853,7 @@ def _start_state_watch(
         restart=restart,
     )
     for name, work in states.work().items():
-        node.background.keep(work, name)
+        node.background.spawn_with_retry(work, name)
     return states
 
 
@@ -925,14 +925,14 @@ def _start_maintenance(
     background = node.background
     background.spawn(node.pause.run(), "watch the clock")
     background.spawn(
-        node.failures.end_when_over(lambda group: host.status(group).applied_index),
+        node.failures.clear_when_resolved(lambda group: host.status(group).applied_index),
         "end the last failure",
     )
     background.spawn(handshake.disks.keep(), "known disks")
     if feed is not None:
         background.spawn(feed.run(node.settings.data_dir), "measure the backup")
     for name, work in maintenance.work().items():
-        background.keep(work, name)
+        background.spawn_with_retry(work, name)
 
 
 def _start_tier(
@@ -965,7 +965,7 @@ def _start_tier(
     elif settings.retention.sweep:
         archived = feed.archived_index if feed else None
         merged = MergedPacks(GROUP_STORAGE, raft.host, sweeper, disk.space, archived)
-        node.background.keep(merged.run, "free merged packs")
+        node.background.spawn_with_retry(merged.run, "free merged packs")
 
     stack.push_async_callback(loader.close)
     node.background.spawn(evictor.run(), "evict")

@@ -92,7 +92,7 @@ class Failure:
         if entry := FailingEntry.behind(error):
             return cls(Cause.ENTRY, str(entry), *context, entry.group, entry.index)
 
-        while (cause := lack_of(error)) is None and error.__cause__ is not None:
+        while (cause := exhausted_resource(error)) is None and error.__cause__ is not None:
             error = error.__cause__
         if cause is not None:
             return cls(cause, _LACKS[cause], *context)
@@ -110,7 +110,7 @@ class Failure:
         )
 
 
-def lack_of(error: BaseException) -> Cause | None:
+def exhausted_resource(error: BaseException) -> Cause | None:
     """Returns what the machine lacked, if that is what `error` means."""
     code = error.errno if isinstance(error, OSError) else None
     if code in (errno.EMFILE, errno.ENFILE):
@@ -170,7 +170,7 @@ class FailureRecord:
         except OSError as problem:
             log.warning("could not record the fatal error", extra=fields(error=str(problem)))
 
-    async def end_when_over(self, applied_index: Callable[[int], int]) -> None:
+    async def clear_when_resolved(self, applied_index: Callable[[int], int]) -> None:
         """Waits until the recorded failure is over, and removes the record."""
         if (failure := self.current) is not None:
             if not failure.index:

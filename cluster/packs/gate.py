@@ -15,7 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from quorepo.cluster.client_request import asked_as
+from quorepo.cluster.client_request import client_request_id
 from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.packs.reserve_commands import may_use_reserve
@@ -53,7 +53,10 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
     match command.WhichOneof("kind"):
         case "add_lfs_files":
             added = command.add_lfs_files
-            return [lfs_need(added.repository_id, file, asked_as(command)) for file in added.files]
+            return [
+                lfs_need(added.repository_id, file, client_request_id(command))
+                for file in added.files
+            ]
         case "transaction" | "shared_entry":
             packs: Sequence[log_pb2.PackAddition] = pushed_packs(command)
         case "replace_packs":
@@ -69,7 +72,7 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
             index_digest=pack.index_digest,
             pack_bytes=pack.pack_bytes,
             index_bytes=pack.index_bytes,
-            request_id=asked_as(command),
+            request_id=client_request_id(command),
         )
         for pack in packs
         if pack.encoding != log_pb2.PACK_ENCODING_INLINE

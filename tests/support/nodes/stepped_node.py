@@ -168,7 +168,7 @@ class SteppedNode:
             return monotonic() + self.ahead_s * is_ahead
 
         Background.spawn, JobRunner._start = spawn_in_core, start_in_edge
-        Background.keep = lambda background, work, name: background.spawn(work(), name)
+        Background.spawn_with_retry = lambda background, work, name: background.spawn(work(), name)
         RepeatedTasks.spawn = lambda _, name, step: self.rounds.update({f"archiver: {name}": step})
         Edge.jobs, time.monotonic = note_edge, now
         uvloop.Loop.add_signal_handler = lambda *_: None  # only the main thread may

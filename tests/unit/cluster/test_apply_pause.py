@@ -38,7 +38,7 @@ class SlowStore:
         return [None] * len(entries)
 
 
-def test_pause_waits_for_the_batch_in_hand_and_forgets_what_is_queued(
+def test_pause_waits_for_the_running_batch_and_drops_queued_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever paused closes the store, and puts another state in its place."""

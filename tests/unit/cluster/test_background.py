@@ -9,7 +9,7 @@ from support.peer_nodes import wait_until
 from quorepo.cluster.background import Background
 
 
-async def test_only_what_ends_by_itself_ends_the_process() -> None:
+async def test_failed_task_ends_the_process_but_shutdown_does_not() -> None:
     """A cancelled call took the task with it that looked for moved members; nothing told."""
     ends: list[str] = []
     background = Background(lambda error: ends.append(str(error)))

@@ -142,7 +142,9 @@ def test_an_absent_member_catches_up_from_the_logs_of_later_leaders(site):
         ({}, "too many entries"),
     ],
 )
-def test_the_log_gives_way_at_each_limit(site, monkeypatch, caplog, how, reason):
+def test_log_kept_for_an_absent_member_is_compacted_at_each_limit(
+    site, monkeypatch, caplog, how, reason
+):
     caplog.set_level(logging.INFO, compaction.log.name)
     site.miss(20)
     if not how:
@@ -232,7 +234,7 @@ def test_the_log_keeps_what_the_backup_needs_and_a_pinned_log_syncs_no_state(sit
     assert site.state_syncs == 0
 
 
-def test_a_cut_for_files_passes_only_entries_that_the_backup_has(site):
+def test_compaction_to_free_files_drops_only_archived_entries(site):
     def first_index_with(pin):
         asyncio.run(site.compactor(node, archive_pin=lambda *_: pin).cut_before(1, 10))
         return node.group(1).log.first_index
@@ -243,7 +245,7 @@ def test_a_cut_for_files_passes_only_entries_that_the_backup_has(site):
     assert first_index_with(pin=9) == 10, "the pin is one entry before the last archived one"
 
 
-def test_a_cut_that_is_already_done_drops_no_more_entries(site):
+def test_repeated_compaction_drops_no_more_entries(site):
     site.write(20)
     node = site.others[0]
     asyncio.run(site.compactor(node).cut_before(1, 1))
@@ -255,7 +257,7 @@ def test_a_log_that_no_member_needs_is_not_pinned(site):
     assert site.compactor(site.away).member_pin(extent) is None
 
 
-def test_a_short_log_is_not_cut_although_the_journal_has_several_segments(site):
+def test_short_log_is_not_compacted_although_the_journal_has_several_segments(site):
     site.write(20)
     patient = CONFIG.model_copy(
         update={"compaction_entries_min": 1000, "compaction_bytes_min": 10**6}
@@ -263,7 +265,7 @@ def test_a_short_log_is_not_cut_although_the_journal_has_several_segments(site):
     assert min(site.compact(config=patient)) >= 20
 
 
-def test_only_a_cut_that_drops_entries_is_counted(site):
+def test_only_a_compaction_that_drops_entries_is_counted(site):
     site.write(20)
     for site.snapshot_pin, cuts in (1, None), (None, 2):
         site.compact()
@@ -283,7 +285,7 @@ def test_an_index_is_settled_once_no_restart_snapshot_or_backup_needs_the_state_
     assert settled(archive_pin=lambda *_: 2) == 2
 
 
-def test_no_log_is_cut_while_its_state_is_switched_to_a_snapshot(site):
+def test_log_is_not_compacted_while_a_snapshot_is_installed(site):
     site.write(20)
     raft = next(node for node in site.others if node is not site.leader(1)).group(1)
     applied = raft.engine.applied_index

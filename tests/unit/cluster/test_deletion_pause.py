@@ -37,7 +37,7 @@ def host(tmp_path, monkeypatch):
     return Host(tmp_path)
 
 
-def test_a_quiet_year_and_a_short_restart_pause_nothing(host):
+def test_idle_year_and_short_restart_do_not_pause_deletion(host):
     pause = host.start()
     host.wait(YEAR_S)
     asyncio.run(pause.save())
@@ -97,7 +97,7 @@ def test_the_first_start_after_an_upgrade_notices_a_jump(host):
 
 
 @pytest.mark.parametrize("text", ["1h", "-1", "nan"])
-def test_a_bad_length_is_named(host, monkeypatch, text):
+def test_invalid_pause_length_is_refused_by_name(host, monkeypatch, text):
     monkeypatch.setenv(PAUSE_VARIABLE, text)
     with pytest.raises(FatalError, match=PAUSE_VARIABLE):
         host.start()

@@ -56,19 +56,21 @@ async def test_the_record_of_an_entry_ends_only_once_that_entry_is_applied(tmp_p
         assert (group, core.current.index, read_failure(tmp_path).index) == (1, 7, 7)
         return next(applied)
 
-    await core.end_when_over(applied_index)
+    await core.clear_when_resolved(applied_index)
 
     assert (list(applied), core.current, read_failure(tmp_path)) == ([], None, None)
 
 
-async def test_another_record_ends_once_the_core_has_kept_running(tmp_path, monkeypatch):
+async def test_record_of_another_cause_is_cleared_once_the_core_has_kept_running(
+    tmp_path, monkeypatch
+):
     start_core(tmp_path).record(MemoryError())
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(start_core(tmp_path).end_when_over(lambda group: 9), 0.05)
+        await asyncio.wait_for(start_core(tmp_path).clear_when_resolved(lambda group: 9), 0.05)
     assert read_failure(tmp_path)
 
     monkeypatch.setattr(last_failure, "_STABLE_AFTER_S", 0)
-    await start_core(tmp_path).end_when_over(lambda group: 9)
+    await start_core(tmp_path).clear_when_resolved(lambda group: 9)
     assert read_failure(tmp_path) is None
 
 

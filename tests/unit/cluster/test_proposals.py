@@ -148,7 +148,7 @@ async def test_pack_is_replicated_once_a_majority_with_the_leader_has_it() -> No
     assert names == ["n1", "n2"]
 
 
-async def test_copies_that_nobody_waits_for_are_few() -> None:
+async def test_background_copies_to_a_slow_replica_are_limited() -> None:
     class Stager(FakeStager):
         """One replica stands still."""
 
@@ -250,7 +250,7 @@ class NarrowStager(FakeStager):
 
 
 @pytest.mark.parametrize("can_pull", [True, False], ids=["new", "older"])
-async def test_one_of_a_learners_slow_copies_goes_on_and_the_others_pull_if_they_can(can_pull):
+async def test_learner_sends_one_slow_copy_and_the_other_voters_pull_it_if_they_can(can_pull):
     stager = NarrowStager((ME, OTHER, THIRD), can_pull)
     learner = proposal_driver(FakeHost(APPLIED), stager, stager, "far@d", Ignored())
     large = dataclasses.replace(NEED, pack_bytes=10**8)
@@ -262,7 +262,7 @@ async def test_one_of_a_learners_slow_copies_goes_on_and_the_others_pull_if_they
     assert sorted(stager.pulled) == ([(ME, OTHER), (THIRD, OTHER)] if can_pull else [])
 
 
-async def test_a_copy_that_moves_outlasts_the_timeout():
+async def test_copy_that_makes_progress_outlasts_the_timeout():
     stager = NarrowStager([OTHER])
     copying = asyncio.create_task(driver(FakeHost(APPLIED), stager).replicate_pack(1, NEED, 0.2))
     assert not (await asyncio.wait([copying], timeout=0.5))[0]

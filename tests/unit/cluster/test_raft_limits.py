@@ -267,7 +267,7 @@ def test_compaction_entries_min_is_when_a_log_is_cut_to_trailing_entries(tmp_pat
         assert (replica.extent().first_index, replica.extent().last_index) == (30 - 7, 30)
 
 
-def test_a_log_is_cut_no_further_than_its_state_is_durable(tmp_path: Path) -> None:
+def test_log_is_compacted_no_further_than_its_state_is_durable(tmp_path: Path) -> None:
     """What a power cut takes from the state has to come from the log again."""
     with one_replica(
         tmp_path, configured(compaction_entries_min=30, trailing_entries=7)
@@ -286,7 +286,7 @@ def little_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("little_is_copied")
-def test_the_journal_stays_short_beside_a_log_that_is_never_due(tmp_path: Path) -> None:
+def test_idle_group_does_not_make_the_shared_journal_grow(tmp_path: Path) -> None:
     """That of the directory takes little, is always in use, and long in being cut by itself."""
     with one_replica(
         tmp_path,

@@ -26,7 +26,7 @@ def test_a_restarted_node_gets_the_elections_and_their_true_times_from_the_other
     assert found == [(4, "winner-4", 500), (2, "winner-2", 100)]
 
 
-def test_only_the_newest_elections_are_told():
+def test_only_the_newest_elections_are_reported():
     odd, even = (dict.fromkeys(range(first, 25, 2), 1) for first in (1, 2))
     found = joined(remembers("n1", odd), remembers("n2", even))
     assert [term for term, _, _ in found] == list(range(24, 24 - ELECTIONS_KEPT, -1))

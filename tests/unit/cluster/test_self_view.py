@@ -40,7 +40,7 @@ def says(allowed=True, wrong_disk=None, installs=False, formed=True, **changes):
     return view._serves_without_majority()
 
 
-def test_a_voter_that_lacks_nothing_it_knows_of_serves():
+def test_caught_up_voter_serves_stale_reads_without_a_leader():
     assert says()
     assert says(leader="n2@1"), "one group without a leader is enough to stop all reads"
 
@@ -59,7 +59,7 @@ def test_a_voter_that_lacks_nothing_it_knows_of_serves():
     ],
     ids=str,
 )
-def test_any_other_serves_nobody(situation):
+def test_incomplete_or_refused_replica_serves_no_stale_reads(situation):
     assert not says(**situation)
 
 
