@@ -33,7 +33,7 @@ class Background:
         task.add_done_callback(self._ended)
 
     def spawn_with_retry(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
-        """Runs work that reads a state, and starts it again whenever damage has interrupted it."""
+        """Runs `work` like `spawn`, and starts it again after it has read a corrupt state."""
 
         async def run_past_damage() -> None:
             while True:

@@ -1,7 +1,4 @@
-"""Finds the client's request behind a command, so that log lines on all nodes can name it.
-
-Must not know what a command does.
-"""
+"""Finds the id of the client's request in a Raft command, for the log lines of all nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from quorepo.storage.processes.logs import request_text
 
 
 def client_request_id(command: log_pb2.Command) -> bytes:
-    """The id of the client's request. A command that is a request by itself gives its own id."""
+    """Returns the id of the client's request that caused a command, or else the command's own."""
     return command.asked_as or command.request_id
 
 

@@ -1,4 +1,4 @@
-"""The base of a section of a node's configuration, for sections in `cluster/` and in `rpc/`."""
+"""The base class and the path types for the sections of a node's configuration file."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ def _absolute(path: Path, info: ValidationInfo) -> Path:
 
 
 def resolve_links(path: Path) -> Path:
-    """Resolves links, except those of a Secret or ConfigMap of Kubernetes: they lead into a folder
-    `..TIME`, which the next update removes."""
+    """Resolves symbolic links, except those in a mounted Kubernetes Secret or ConfigMap.
+
+    Those lead into a folder `..TIME`, which the next update removes.
+    """
     resolved = path.resolve()
     return path if any(part.startswith("..") for part in resolved.parts) else resolved
 

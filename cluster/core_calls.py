@@ -1,9 +1,8 @@
 """A faster transport than gRPC for the frequent calls from edge to core.
 
 Every request needs a read index or a proposal, and even an idle edge keeps asking and reporting.
-gRPC costs several times as much time and CPU for each (`bench.core_calls`). Owns the frames and
-both ends of the socket. It uses the requests, answers, servicer and errors of the gRPC service, and
-must not know what they mean.
+gRPC costs several times as much time and CPU for each (`bench.core_calls`). This module has the
+frames and both ends of the socket. It uses the messages, servicer and errors of the gRPC service.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
     kind     of a request: which of METHODS; of an answer: 0, or the gRPC status code of an error,
@@ -133,7 +132,7 @@ _extend: contextvars.ContextVar[Callable[[], None]] = contextvars.ContextVar("ex
 
 
 def extend_call() -> None:
-    """Makes the edge wait some more seconds for the call that this task answers, if any."""
+    """Extends the deadline of the edge's call that the current task is handling, if any."""
     _extend.get(lambda: None)()
 
 
@@ -184,7 +183,7 @@ class _Session(_Frames):
 async def serve_calls(
     servicer: Any, socket_path: Path, stack: contextlib.AsyncExitStack, grace_s: float
 ) -> None:
-    """Serves METHODS on a socket next to `socket_path` until `stack` ends. Running calls then get
+    """Serves the frequent calls next to `socket_path` until `stack` closes. Running calls then get
     `grace_s` to finish."""
     tasks: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
@@ -253,17 +252,17 @@ class CoreCalls:
         self._numbers = itertools.count()
 
     async def close(self) -> None:
-        """Ends the connection, and the calls on it."""
+        """Closes the connection, which fails the pending calls."""
         if self._connection is not None:
             await self._connection.close()
 
     @property
     def is_connected(self) -> bool:
-        """Whether a call would be sent now."""
+        """Whether the connection to the core is open."""
         return self._connection is not None and not self._connection.is_lost
 
     async def connected(self) -> None:
-        """Waits until there is a core, however long that takes."""
+        """Waits until the connection to the core is open, without a timeout."""
         async with self._connecting:
             while not self.is_connected:
                 try:
@@ -274,7 +273,7 @@ class CoreCalls:
                     await asyncio.sleep(_RECONNECT_S)
 
     async def call(self, request: Message, timeout_s: float) -> Any:
-        """Calls the method that takes `request`. Raises AioRpcError, as gRPC's stub does."""
+        """Calls the method for `request`'s type. Raises AioRpcError, as gRPC's stub does."""
         connection = self._connection
         if connection is None or connection.is_lost:
             raise _error(grpc.StatusCode.UNAVAILABLE, "no connection to the core")

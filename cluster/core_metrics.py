@@ -1,4 +1,4 @@
-"""The metrics of the core process, in the terms of docs/words.md.
+"""The Prometheus metrics of the core process.
 
 One class owns every metric, built on a registry that is passed in, so that two nodes in one test
 process do not collide. The parts feed it; it asks nothing of them. Labels are bounded: groups, node
@@ -255,20 +255,20 @@ class ClusterMetrics:
         self.snapshot_seconds.labels("made").observe(seconds)
 
     def snapshot_received(self, group: int, outcome: str, seconds: float) -> None:
-        """Counts an attempt to receive a snapshot; `outcome` is one of a few words."""
+        """Counts an attempt to receive a snapshot, by outcome."""
         self.snapshots.labels(group, "received", outcome).inc()
         if outcome == "installed":
             self.snapshot_seconds.labels("received").observe(seconds)
 
     def observe_log(self, group: int, extent: LogExtent) -> None:
-        """Publishes how long a group's log and the journal are."""
+        """Sets the gauges for the size of a group's Raft log, and of the journal."""
         self.raft_first_index.labels(group).set(extent.first_index)
         self.raft_log_bytes.labels(group).set(extent.record_bytes)
         self.journal_bytes.set(extent.journal_bytes)
         self.journal_segments.set(extent.journal_segments)
 
     def peer(self, node: str) -> PeerCounters:
-        """The counters of one peer; `node` is its name, which survives a new disk."""
+        """Returns the counters of one peer; `node` is its name, which survives a new disk."""
         self.wrong_disks_refused.labels(node)  # an alert cannot see a new series increase
         return PeerCounters(
             messages_sent=self.peer_messages.labels(node, "sent"),
@@ -299,17 +299,20 @@ class ClusterMetrics:
                 self.entry_transactions.observe(len(result.shared_entry.results) or 1)
 
     def pack_stored(self, size_bytes: int) -> None:
-        """Counts a pack that was written from its log entry."""
+        """Counts a pack that came inline in a log entry, and was written to disk."""
         self.packs.labels("log", "ok").inc()
         self.pack_bytes.labels("log").inc(size_bytes)
 
     def replacement_checked(self, outcome: str, seconds: float) -> None:
-        """Counts a replacement's check: passed, refused, stale, too-early, evicted or failed."""
+        """Counts the verification of a merged or pruned pack.
+
+        `outcome` is passed, refused, stale, too-early, evicted or failed.
+        """
         self.replacement_checks.labels(outcome).inc()
         self.replacement_check_seconds.inc(seconds)
 
     def journal_synced(self, seconds: float) -> None:
-        """Records the duration of one sync of the journal."""
+        """Records the duration of one fsync of the Raft journal."""
         self.journal_fsync_seconds.observe(seconds)
 
     def failed(self, kind: str) -> None:
@@ -317,7 +320,7 @@ class ClusterMetrics:
         self.request_errors.labels(kind).inc()
 
     def observe_group(self, status: GroupStatus) -> None:
-        """Publishes the engine's picture of one group; called before the metrics are read."""
+        """Sets the gauges for one group's Raft status; called before each scrape."""
         group = status.group
         for role in _ROLES:
             self.raft_role.labels(group, role).set(role == status.role)

@@ -1,4 +1,4 @@
-"""The settings that the core process needs. Must not know where they are read from."""
+"""The settings that the core process needs."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class CoreSettings:
     changes: Changes | None = None  # shared with the edge
 
     def on_change(self, stores: Iterable[StateStore] = ()) -> None:
-        """Announces that a state has changed, and how far these stores have got."""
+        """Notifies the edge of a changed state, and publishes these stores' applied indexes."""
         if self.changes is None:
             return
         for store in stores:

@@ -1,4 +1,4 @@
-"""Pauses time-based deletion after the clock has jumped forward. Must not know what is deleted.
+"""Pauses time-based deletion after the clock has jumped forward.
 
 After such a jump, recent data looks older than its retention, and would be deleted. The pause gives
 an operator an hour to correct the clock. Deletion also pauses while the node's state may be wrong.
@@ -60,11 +60,11 @@ class DeletionPause:
         self._ends_at = monotonic() + min(left_s, self._pause_s)
 
     def log_time_ahead_ms(self) -> int:
-        """Returns how far log time is ahead of this node's clock; 0 if it is not."""
+        """Returns how far the Raft log's timestamps are ahead of this node's clock, or 0."""
         return max(0, self._log_time_ms() - int(1000 * self._clock()))
 
     def left_s(self) -> float:
-        """Returns the rest of the pause, or 0.
+        """Returns the seconds for which deletion stays paused, or 0.
 
         Read the time that a deletion uses first, or a jump between the two would go unnoticed.
         """
@@ -90,7 +90,10 @@ class DeletionPause:
         return max(0.0, self._pause_s - self.left_s())
 
     async def save(self) -> None:
-        """Saves the time and the rest of the pause. A failure can only lengthen the next pause."""
+        """Writes the current time and the remaining pause to disk, for the next start.
+
+        A failure can only lengthen the next pause.
+        """
         record = f"{self._clock():.0f} {math.ceil(self._left_after_jump_s())}\n"
         try:
             await asyncio.to_thread(write_durably, self._file, record.encode())
@@ -98,7 +101,7 @@ class DeletionPause:
             log.warning("cannot record the time", extra=fields(error=str(error)))
 
     async def run(self) -> None:
-        """Saves at each interval, until it is cancelled."""
+        """Calls `save` every minute, until it is cancelled."""
         while True:
             await self.save()
             await asyncio.sleep(_SAVE_INTERVAL_S)

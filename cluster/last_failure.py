@@ -1,6 +1,6 @@
 """Records why the core last exited, in the file `last-failure.json`, for health and `doctor`.
 
-A core that fails at every start answers no call, so the file is the only witness. It holds an
+A core that fails at every start answers no call, so the file is the only evidence. It holds an
 error's type and place, but never its text, which may quote a secret or a user's content. It only
 informs: nothing is decided by it, it is not synced, and a damaged file counts as none.
 
@@ -66,7 +66,7 @@ _NEXT_STEPS: dict[str, str] = {
 
 
 def next_step(cause: str) -> str:
-    """Returns what an operator does about a core that exited for this cause."""
+    """Returns the advice to an operator about a core that exited for this cause."""
     return _NEXT_STEPS.get(cause, 'search its log for "fatal error", and report that as a bug')
 
 
@@ -87,7 +87,7 @@ class Failure:
 
     @classmethod
     def of(cls, error: BaseException, cluster_id: str, version: str) -> Failure:
-        """Describes an error that ends the core now."""
+        """Builds the record of a fatal error, with the current time."""
         context = cluster_id, version, int(time.time())
         if entry := FailingEntry.behind(error):
             return cls(Cause.ENTRY, str(entry), *context, entry.group, entry.index)
@@ -100,18 +100,19 @@ class Failure:
 
     @property
     def text(self) -> str:
-        """What happened, as it follows "the core"."""
+        """The failure as a phrase for messages: "exited because ..."."""
         when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.time_s))
         return f"exited because {self.why} (quorepo {self.version}, at {when})"
 
     def message(self) -> core_pb2.CoreFailure:
+        """Returns the failure as a part of the node's status."""
         return core_pb2.CoreFailure(
             is_entry=self.cause == Cause.ENTRY, text=self.text, next_step=next_step(self.cause)
         )
 
 
 def exhausted_resource(error: BaseException) -> Cause | None:
-    """Returns what the machine lacked, if that is what `error` means."""
+    """Returns the resource that ran out (files, memory or threads), if `error` says so."""
     code = error.errno if isinstance(error, OSError) else None
     if code in (errno.EMFILE, errno.ENFILE):
         return Cause.FILES
@@ -134,7 +135,7 @@ def read_failure(data_dir: Path) -> Failure | None:
 
 
 class FailureRecord:
-    """Keeps a running core's record: writes it at a fatal error, and removes it once it is over."""
+    """Writes `last-failure.json` at a fatal error, and removes it once the core has recovered."""
 
     def __init__(self, data_dir: Path, version: str, cluster_id: Callable[[], str]) -> None:
         self._path = data_dir / FILE_NAME
@@ -171,7 +172,7 @@ class FailureRecord:
             log.warning("could not record the fatal error", extra=fields(error=str(problem)))
 
     async def clear_when_resolved(self, applied_index: Callable[[int], int]) -> None:
-        """Waits until the recorded failure is over, and removes the record."""
+        """Removes the record once its entry is applied; without an entry, after a minute."""
         if (failure := self.current) is not None:
             if not failure.index:
                 await asyncio.sleep(_STABLE_AFTER_S)

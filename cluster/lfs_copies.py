@@ -2,7 +2,7 @@
 
 Small files travel together in one call. A large file is read while the edge still writes it, and is
 streamed to the other voters. Afterwards the file is copied like a pack to the replicas that lack
-it. Must not know which repository gets a file.
+it.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ class LfsCopies:
         self._finishing: dict[tuple[int, bytes], Copies] = {}
 
     async def close(self) -> None:
-        """Ends the streams."""
+        """Cancels the streams of all uploads in progress."""
         streams = [c.task for one in self._uploads.values() for c in one.copies.running.values()]
         for name in list(self._uploads):
             self._end(name)
         await asyncio.gather(*streams, return_exceptions=True)
 
     async def replicate_files(self, request: core_pb2.ReplicateLfsFilesRequest) -> None:
-        """Stores small files here and on a majority, at the same time. Raises QuorepoError."""
+        """Stores small LFS files here and on a majority, concurrently. Raises QuorepoError."""
         files = peer_pb2.StageLfsFilesRequest(group=request.group, files=request.files)
         copy = functools.partial(self._sender.stage_lfs_files, request=files)
         copies = self._driver.copies(request.group, "LFS file", copy)
@@ -82,8 +82,11 @@ class LfsCopies:
             await asyncio.gather(elsewhere, return_exceptions=True)
 
     async def replicate_upload(self, request: core_pb2.ReplicateLfsUploadRequest) -> None:
-        """Returns when a majority is close behind the readable bytes. If the whole file is
-        readable, returns when a majority holds it. Raises QuorepoError."""
+        """Streams a large LFS file to the other voters while it is still being uploaded.
+
+        Returns when a majority is close behind the bytes received so far. If the file is complete,
+        returns when a majority holds it. Raises QuorepoError.
+        """
         name, readable = request.upload, request.readable_bytes
         if not _UPLOAD_NAME.fullmatch(name):
             raise InvalidArgument(f"{name!a} is not the name of an upload")

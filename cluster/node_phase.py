@@ -1,4 +1,7 @@
-"""The phases that a node reports. Imports nothing, so that the command line can use it."""
+"""The phases of a node, such as joining, serving or draining.
+
+It imports nothing, so that the command line can use it.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import enum
 
 
 class NodePhase(enum.StrEnum):
-    """The code in a node's `phase` field.
+    """The values of the `phase` field in a node's status.
 
     Other releases send and compare the same values, so they never change. Compare the field with
     `==` and do not convert it: it is empty for an unreachable node, and a release may add values.

@@ -1,4 +1,4 @@
-"""The kinds of health problems, each with its properties.
+"""The kinds of problems that `quorepo cluster health` reports.
 
 A value is the `kind` of `-o json` and the label of `quorepo_health_problems`, so it never changes.
 The metric's series and docs/health.md come from this list.
@@ -12,7 +12,7 @@ from typing import Self
 
 
 class Subject(enum.StrEnum):
-    """A section of docs/health.md."""
+    """The topic of a health problem, which is its section in docs/health.md."""
 
     CLUSTER = "The cluster"
     NODES = "Nodes"
@@ -26,7 +26,10 @@ class Subject(enum.StrEnum):
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
 class Headline:
-    """Replaces "everything is served" in a degraded cluster's verdict. The lowest rank wins."""
+    """The summary line that a problem gives a degraded cluster's health report.
+
+    It replaces "everything is served". Among several, the lowest rank wins.
+    """
 
     rank: int
     text: str
@@ -34,7 +37,7 @@ class Headline:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Properties:
-    """What holds for all problems of one kind. `meaning` is Markdown for the manual."""
+    """The topic, description and effect of one kind of health problem. `meaning` is Markdown."""
 
     subject: Subject
     meaning: str
@@ -43,7 +46,7 @@ class Properties:
 
 
 class Kind(enum.StrEnum):
-    """What programs call a health problem."""
+    """The stable, machine-readable name of a health problem."""
 
     properties: Properties
 

@@ -3,8 +3,7 @@
 The file is written once a peer has recognised that this disk is not the disk that the cluster
 counts on: an old copy, a second copy, or a disk that lost what it had acknowledged. From then on
 the node starts without its groups: it votes, acknowledges and serves nothing, and says so. The file
-stays until the data directory is emptied or recovered. Owns the file and its words; must not know
-how a disk is recognised.
+stays until the data directory is emptied or recovered.
 """
 
 from __future__ import annotations
@@ -43,8 +42,10 @@ class WrongDisk:
 
     @property
     def is_older_copy(self) -> bool:
-        """Whether the disk is a sound copy from another time than the others. A recovery may use
-        it, unlike a disk with a wrong state, or a second copy of one that runs."""
+        """Whether the disk is intact, but from another point in time than the other nodes' disks.
+
+        A recovery may use it, unlike a disk with a wrong state, or a second copy of one that runs.
+        """
         return self.reason in ("older-start", "other-history", "forgotten", "other-log", "reverted")
 
     def text(self, node: str) -> str:
@@ -53,9 +54,9 @@ class WrongDisk:
 
 
 def next_step(node: str) -> str:
-    """Returns what to do about a refused disk, for those who cannot know of a majority.
+    """Returns the advice about a refused disk that is safe whether or not a majority works.
 
-    Without one, this disk may have the newest pushes. So only health advises giving it up.
+    Without a majority, this disk may have the newest pushes. So only health advises emptying it.
     """
     return (
         f"keep this disk, and check the mounts on {node}; quorepo cluster health on another node "
@@ -98,7 +99,7 @@ def read_wrong_disk(data_dir: Path) -> WrongDisk | None:
 
 
 def refuse_wrong_disk(data_dir: Path) -> None:
-    """Fails if this disk was refused, at the cost of one `stat`.
+    """Raises an error if the cluster has refused this disk. It costs one `stat`.
 
     Every process calls it before it reads for a client.
 
