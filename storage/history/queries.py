@@ -21,7 +21,7 @@ from quorepo.storage.history.diff.changed_paths import Change, PathFilter, chang
 from quorepo.storage.history.diff.patches import expect_patches, file_patch
 from quorepo.storage.history.diff.renames import RenameOptions, find_renames
 from quorepo.storage.history.files.attributes import Attributes
-from quorepo.storage.history.files.trees import LfsPointer, Listed, lfs_pointer, list_tree
+from quorepo.storage.history.files.trees import Listed, lfs_pointer, list_tree
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.log import log_walk, merge_base
@@ -29,6 +29,7 @@ from quorepo.storage.history.log.diverging import count_diverging
 from quorepo.storage.history.search import Match, Position, search
 from quorepo.storage.history.text.letter_case import characters, find_in_any_case
 from quorepo.storage.history.text.patterns import compile_pattern, depends_on_line_boundaries
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -261,7 +262,7 @@ class SizedBlob(Struct):
 
     entry: Listed
     size: int
-    pointer: LfsPointer | None
+    pointer: Pointer | None
 
 
 class Blobs(Query[Page[SizedBlob]]):
@@ -290,7 +291,7 @@ class LfsFilesOfTree(Query[list[tuple[bytes, int]]]):
 
     def answer(self, history: History) -> list[tuple[bytes, int]]:
         pointers = (blob.pointer for blob in _sized_blobs(history, self.tree, b"", b""))
-        return list({bytes.fromhex(one.oid): one.size for one in pointers if one}.items())
+        return list({one.oid: one.size for one in pointers if one}.items())
 
 
 def _sized_blobs(history: History, tree: bytes, folder: bytes, after: bytes) -> Iterator[SizedBlob]:

@@ -48,7 +48,7 @@ class LfsPage:
         spot = await self.spots.of(page) if page.rest or head_of(view) else None
         found = await self._pointers(spot, after)
         files = [(blob.entry.path, blob.pointer) for blob in found.items if blob.pointer]
-        stored = await self.lfs_files.sizes(view, {bytes.fromhex(each.oid) for _, each in files})
+        stored = await self.lfs_files.sizes(view, {each.oid for _, each in files})
 
         # One extra lock tells where the next page starts.
         locks, totals = await self.states.in_group(
@@ -65,7 +65,7 @@ class LfsPage:
             spot=spot,
             choices=await ref_choices(self.states, view),
             files=files,
-            stored={oid.hex() for oid in stored},
+            stored=stored,
             first_url=page.url("lfs", page.rest) if after else "",
             next_url=page.url("lfs", page.rest, after=files[-1][0]) if found.more else "",
             locks=locks[:_PAGE_ROWS],

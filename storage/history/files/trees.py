@@ -5,7 +5,6 @@ Owns how a listing continues after a path, so that a page reads only the folders
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_right
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -18,16 +17,10 @@ from quorepo.storage.history.history_source import (
     is_folder,
     mode_number,
 )
+from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.packfile import TREE, new_tuple
 
 _FOLDER = 0o040000
-_LFS_BYTES_MIN, _LFS_BYTES_MAX = 124, 1024  # the shortest has a version, an oid and `size 0`
-_LFS_VERSION = (
-    b"version https://git-lfs.github.com/spec/v1\n",
-    b"version https://hawser.github.com/spec/v1\n",
-)
-_LFS_OID = re.compile(rb"^oid sha256:([0-9a-f]{64})$", re.MULTILINE)
-_LFS_SIZE = re.compile(rb"^size ([0-9]{1,19})$", re.MULTILINE)
 
 
 class Listed(NamedTuple):
@@ -41,13 +34,6 @@ class Listed(NamedTuple):
     def is_blob(self) -> bool:
         """Whether it is a file or a symbolic link."""
         return self.mode not in (0o040000, 0o160000)
-
-
-class LfsPointer(NamedTuple):
-    """The id and size of a large file, as its Git LFS pointer gives them."""
-
-    oid: str
-    size: int
 
 
 def list_tree(
@@ -89,17 +75,9 @@ def list_tree(
             stack.pop()
 
 
-def lfs_pointer(history: History, oid: bytes, size: int) -> LfsPointer | None:
+def lfs_pointer(history: History, oid: bytes, size: int) -> Pointer | None:
     """Parses a blob of `size` bytes as a Git LFS pointer; returns None if it is not one."""
-    if not _LFS_BYTES_MIN <= size < _LFS_BYTES_MAX:
-        return None
-    content = history.blob(oid)
-    if not content.startswith(_LFS_VERSION):
-        return None
-    found, length = _LFS_OID.search(content), _LFS_SIZE.search(content)
-    if found is None or length is None:
-        return None
-    return LfsPointer(found[1].decode("ascii"), int(length[1]))
+    return parse_pointer(history.blob(oid)) if size in POINTER_BYTES else None
 
 
 def _level(

@@ -10,12 +10,14 @@ from support.repositories.stored_histories import StoredHistory
 from quorepo.storage.history import queries, streams
 from quorepo.storage.history.files.trees import list_tree
 from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.job_frames import decode, encode
 
-SHORTEST_POINTER = b"version https://hawser.github.com/spec/v1\noid sha256:%s\nsize 0" % (b"a" * 64)
+POINTER = Pointer(bytes(range(32)), 12)
+SHORTEST_POINTER = b"version http://git-media.io/v/2\noid sha256:%s\nsize 0" % (b"a" * 64)
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +98,26 @@ def test_a_pointer_is_found_after_a_link_to_the_same_blob(tmp_path):
 
     query = queries.Blobs(object_id(TREE, root), b"", b"", 10, lfs_only=False)
     pointers = [blob.pointer for blob in query.answer(History(store.packs)).items]
-    assert pointers == [None, ("a" * 64, 0), ("a" * 64, 0)]
+    assert pointers == [None, (b"\xaa" * 32, 0), (b"\xaa" * 32, 0)]
+
+
+@pytest.mark.parametrize(
+    ("content", "is_pointer"),
+    [
+        (POINTER.blob().replace(b"\n", b"\r\n"), True),
+        (b"\n" + POINTER.blob(), True),
+        (POINTER.blob() + b"some text\n", False),
+    ],
+)
+def test_a_tree_has_the_lfs_files_that_git_lfs_checks_out(tmp_path, content, is_pointer):
+    root = tree(("100644", b"a", object_id(BLOB, content)))
+    store, writer = PackStore(tmp_path), PackWriter()
+    writer.whole(BLOB, content)
+    writer.whole(TREE, root)
+    store.add(writer.finish())
+
+    files = queries.LfsFilesOfTree(object_id(TREE, root)).answer(History(store.packs))
+    assert files == [POINTER] * is_pointer
 
 
 @pytest.mark.parametrize("size", [1, 4, 1000])

@@ -297,4 +297,5 @@ def _fill_blob_info(info: blob_pb2.BlobInfo, blob: queries.SizedBlob) -> None:
     info.oid = oid.hex()
     info.size = blob.size
     if blob.pointer:
-        info.lfs_pointer.oid_sha256, info.lfs_pointer.size = blob.pointer
+        info.lfs_pointer.oid_sha256 = blob.pointer.oid.hex()
+        info.lfs_pointer.size = blob.pointer.size
