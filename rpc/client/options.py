@@ -17,7 +17,7 @@ from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.common.client_tls import read_ca_file
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.common.loopback import stays_here
-from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.text_files import as_utf8
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.

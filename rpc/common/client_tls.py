@@ -8,7 +8,7 @@ import re
 import ssl
 from pathlib import Path
 
-from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.text_files import as_utf8
 from quorepo.storage.tls_errors import IsolatedSocket
 
 _PEM = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]+-----")

@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.text_files import as_utf8
 
 _FILE_BYTES_MAX = 32768  # more than a node takes, in any encoding
 _COLUMNS = (

@@ -11,7 +11,7 @@ import click
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.text_files import as_utf8
 
 ROLE = click.Choice(("none", "read", "write", "admin"), case_sensitive=False)
 _KEY_BYTES_MAX = 256 * 1024

@@ -34,8 +34,8 @@ from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_loopback, stays_here
-from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
+from quorepo.storage.text_files import as_utf8
 
 _LOG_BYTES_MAX = 4 * 1024 * 1024  # of the end of each log
 _METRICS_TIMEOUT_S = 5.0

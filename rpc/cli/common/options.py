@@ -21,8 +21,8 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.saved_login import LoginError, current_token, is_login
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
-from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
+from quorepo.storage.text_files import as_utf8
 
 if TYPE_CHECKING:
     from quorepo.rpc.cli.common.context_file import Context

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, Failure
 from quorepo.rpc.cli.common.output import note
-from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.common.tokens import new_token, token_digest
+from quorepo.storage.text_files import as_utf8
 
 if TYPE_CHECKING:
     from quorepo.types import NewCredential

@@ -33,7 +33,7 @@ from quorepo.rpc.cli.login.discovery import (
     other_nodes,
 )
 from quorepo.rpc.common.labels import with_label
-from quorepo.rpc.common.text_files import as_utf8
+from quorepo.storage.text_files import as_utf8
 
 _OVERRIDES = ("QUOREPO_TOKEN", "QUOREPO_ENDPOINT", "QUOREPO_CONTEXT", "QUOREPO_CA_FILE")
 

@@ -27,7 +27,6 @@ from quorepo.cluster.peer.authority import (
 from quorepo.cluster.peer.certificates import issue_certificate, key_pem
 from quorepo.cluster.peer.clients import reloading_server_credentials
 from quorepo.cluster.peer.join_token import make_join_token, read_join_token
-from quorepo.rpc.common.text_files import as_utf8
 from quorepo.rpc.config.node_config import NodeConfig, load_config, section_model
 from quorepo.rpc.edge.access import tls
 from quorepo.rpc.edge.access.tls import api_credentials, listener_certificates
@@ -39,6 +38,7 @@ from quorepo.rpc.node import enrol, file_checks
 from quorepo.rpc.node.file_checks import file_problems, file_warnings
 from quorepo.rpc.node.serve import prepare
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.text_files import as_utf8
 
 NOW = datetime.datetime.now(datetime.UTC)
 PEM, PLAIN = serialization.Encoding.PEM, serialization.NoEncryption()
