@@ -34,6 +34,9 @@ schema for editors knows only the numbers.
 Files with secrets have mode 0600, or 0440 where root owns them, as Kubernetes (`defaultMode: 0440`
 with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 
+The configuration, and the files of users, keys and `cluster.tls`, are UTF-8, or UTF-16 with a byte
+order mark.
+
 A running node checks the file every five seconds and reloads `[git.fsck]` from it, for the pushes
 that follow. Other changes take effect at the next start; until then `quorepo status` and
 `quorepo cluster health` name them. If the file is invalid, the node keeps its settings, logs

@@ -42,6 +42,7 @@ from quorepo.storage.disk.ownership import chown_new_files
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.text_files import as_utf8
 
 log = logging.getLogger(__name__)
 
@@ -99,7 +100,7 @@ class TlsFiles:
 
 def _stored_key(files: TlsFiles) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | None:
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-        key = serialization.load_pem_private_key(files.key.read_bytes(), password=None)
+        key = serialization.load_pem_private_key(as_utf8(files.key.read_bytes()), password=None)
         if isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             return key
     return None
@@ -109,7 +110,7 @@ def own_key(files: TlsFiles) -> tuple[ec.EllipticCurvePrivateKey, bytes]:
     """Returns the node's private key and its PEM, creating the key file if there is no usable one.
     The key never leaves the node."""
     if isinstance(key := _stored_key(files), ec.EllipticCurvePrivateKey):
-        return key, files.key.read_bytes()
+        return key, as_utf8(files.key.read_bytes())
     key = ec.generate_private_key(ec.SECP256R1())
     pem = key_pem(key)
     write_durably(files.key.resolve(), pem)

@@ -7,7 +7,6 @@ exactly one per certificate; addresses and ports play no part. Owns PEM and X.50
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import dataclasses
 import datetime
@@ -29,6 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.external_calls import read_external
+from quorepo.storage.text_files import UndecodableText, as_utf8, marked_encoding
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
 AUTHORITY_WARNING = datetime.timedelta(days=365)
@@ -392,9 +392,15 @@ def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
         content = read_external(path, path.read_bytes)
     except OSError as error:
         raise ConfigError(f"cannot read {section}.{key} {str(path)!r}: {error.strerror}") from error
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----" not in content:
-        raise ConfigError(f"{section}.{key} {str(path)!r} is UTF-16", next_step="save it as UTF-8")
-    return content.removeprefix(codecs.BOM_UTF8)
+
+    what = f"{section}.{key} {str(path)!r}"
+    # A block that was appended to a UTF-16 file as ASCII would be lost in the conversion.
+    if marked_encoding(content) and b"-----BEGIN" in content:
+        raise ConfigError(f"{what} mixes two encodings", next_step="save all of it as UTF-8")
+    try:
+        return as_utf8(content)
+    except UndecodableText as error:
+        raise ConfigError(f"{what} {error}") from None
 
 
 def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:

@@ -17,7 +17,7 @@ from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.common.client_tls import read_ca_file
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.common.loopback import stays_here
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.
@@ -75,12 +75,7 @@ class ClientOptions:
         """
         token = self.token_source() if self.token_source else self.token
         if self.token_file is not None:
-            try:
-                token = as_utf8(self.token_file.read_bytes()).decode("ascii").strip()
-            except (OSError, UnicodeDecodeError) as error:
-                raise InvalidArgument.unsent(
-                    f"cannot read the token file {str(self.token_file)!r}"
-                ) from error
+            token = _read_token(self.token_file)
         return () if token is None else (("authorization", f"Bearer {token}"),)
 
     def credentials(self) -> grpc.ChannelCredentials | None:
@@ -161,6 +156,19 @@ def _checked_token(token: str | None, *, has_file: bool) -> str | None:
     token = token.strip()
     if not (token and token.isascii() and token.isprintable()):
         raise InvalidArgument.unsent("the token is empty or contains invalid characters")
+    return token
+
+
+def _read_token(path: Path) -> str:
+    what = f"the token file {str(path)!r}"
+    try:
+        token = decode_text(path.read_bytes()).strip()
+    except OSError as error:
+        raise InvalidArgument.unsent(f"cannot read {what}") from error
+    except UndecodableText as error:
+        raise InvalidArgument.unsent(f"cannot read {what}: it {error}") from None
+    if not token.isascii():
+        raise InvalidArgument.unsent(f"cannot read {what}: it is not ASCII")
     return token
 
 

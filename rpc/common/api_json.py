@@ -20,6 +20,7 @@ from google.protobuf import descriptor_pool, json_format
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2  # noqa: F401  the details of a batch's errors
 
+from quorepo.storage.text_files import UndecodableText, decode_text
 from quorepo.v1 import errors_pb2, options_pb2  # noqa: F401  the same
 
 # A real U+FFFD that would read as an escape is written as its three bytes.
@@ -105,17 +106,16 @@ def _shown(field: Any, value: Any, _json_path: str) -> Any:
 
 
 def documents_in(source: bytes | str) -> list[Any]:
-    """The JSON values of a text, one after another. Bytes may be UTF-8, -16 or -32, with a BOM.
+    """The JSON values of a text, one after another. Bytes are decoded by `decode_text`.
 
     Raises:
         ValueError: names the field and never quotes a value, which may be a secret.
     """
     if isinstance(source, bytes):
-        encoding = json.detect_encoding(source)
         try:
-            source = source.decode(encoding)
-        except UnicodeDecodeError as error:
-            raise ValueError(f"the JSON is not UTF-8 at byte {error.start}") from None
+            source = decode_text(source)
+        except UndecodableText as error:
+            raise ValueError(f"the JSON {error}") from None
     text, documents = source.removeprefix("\ufeff"), []
     decoder, position = json.JSONDecoder(object_pairs_hook=_without_twins), 0
     while (position := _BLANKS.match(text, position).end()) < len(text):  # type: ignore[union-attr]

@@ -8,7 +8,7 @@ import re
 import ssl
 from pathlib import Path
 
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, as_utf8
 from quorepo.storage.tls_errors import IsolatedSocket
 
 _PEM = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]+-----END [A-Z0-9 ]+-----")
@@ -22,6 +22,8 @@ def read_ca_file(path: Path) -> bytes:
         content = as_utf8(path.read_bytes())
     except OSError as error:
         raise ValueError(f"cannot read {what}: {error.strerror}") from error
+    except UndecodableText as error:
+        raise ValueError(f"{what} {error}") from None
     if blocks := _PEM.findall(content):
         return b"\n".join([*map(_rewrapped, blocks), b""])
     if content.startswith(_DER_START):

@@ -7,8 +7,9 @@ be a private key. Their messages continue after a subject: "this is a private ke
 from __future__ import annotations
 
 import base64
-import codecs
 import re
+
+from quorepo.storage.text_files import decode_text
 
 LABEL_CHARACTERS_MAX = 200
 _PRIVATE = re.compile(r"PRIVATE KEY( BLOCK)? ?--|PuTTY-User-Key-File")
@@ -53,12 +54,7 @@ def holds_public_key(text: str) -> bool:
 def public_lines(content: str | bytes, wanted: str) -> list[str]:
     """The lines that are not empty. Raises ValueError for a private key; it ends with `wanted`."""
     if isinstance(content, bytes):
-        encoding = "utf-8"
-        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # PowerShell's `>`
-            encoding = "utf-16"
-        elif 0 in content[:2]:
-            encoding = "utf-16-le" if content[0] else "utf-16-be"
-        content = content.decode(encoding, "replace")
+        content = decode_text(content, "replace")  # a comment may have another encoding
     if found := _PRIVATE.search(content):
         kind = " of PuTTY (.ppk)" if found[0].startswith("PuTTY") else ""
         raise ValueError(f"is a private key{kind}, which must stay secret; {wanted}")

@@ -11,6 +11,7 @@ from pathlib import Path
 from cryptography import x509
 
 from quorepo.rpc.config.config_types import machine_host
+from quorepo.storage.text_files import as_utf8
 
 HOSTS_FILE = Path("/etc/hosts")
 
@@ -74,7 +75,7 @@ def _hosts_file_names() -> list[str]:
 def _is_issued_for(host: str, path: Path) -> bool:
     """Returns whether a certificate has the short name. It may lack the full one."""
     try:
-        extensions = x509.load_pem_x509_certificate(path.read_bytes()).extensions
+        extensions = x509.load_pem_x509_certificate(as_utf8(path.read_bytes())).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return True  # clients then go by its common name, so nothing may change

@@ -55,6 +55,7 @@ from quorepo.rpc.config.sections import (
     WorkersSection,
 )
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.text_files import UndecodableText, decode_text
 from quorepo.storage.workers.memory import default_worker_bytes
 
 _DELETES = re.compile("retention|grace")
@@ -251,14 +252,14 @@ def load_peer_credentials(config: NodeConfig) -> Credentials:
 def read_config_text(path: Path) -> str:
     """Returns a configuration file's text. Raises ConfigError."""
     try:
-        return path.read_bytes().decode("utf-8-sig")
+        return decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(
             f"cannot read configuration {str(path)!r}: {error.strerror}",
             next_step="name it with --config FILE, or make one: quorepo init --help",
         ) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"configuration {str(path)!r} is not UTF-8: {error}") from error
+    except UndecodableText as error:
+        raise ConfigError(f"configuration {str(path)!r} {error}") from None
 
 
 def _parse_toml(path: Path, text: str) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.text_files import as_utf8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -138,5 +139,5 @@ def issue_files(
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_durably(paths[0], issued.key_pem)
     write_durably(paths[1], issued.certificate_pem, 0o644)
-    write_durably(paths[2], strict_pem(tls.ca_file.read_bytes()), 0o644)
+    write_durably(paths[2], strict_pem(as_utf8(tls.ca_file.read_bytes())), 0o644)
     return paths

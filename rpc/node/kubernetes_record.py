@@ -14,6 +14,7 @@ from quorepo.rpc.common import kubernetes
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.external_calls import ExternalCall, call_external
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.text_files import decode_text
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ class KubernetesRecord:
         if (recorded := _founding_in(found)) is not None:
             return recorded
         try:
-            ca_pem = self._ca_file.read_text(encoding="utf-8")
+            ca_pem = decode_text(self._ca_file.read_bytes())
         except (OSError, ValueError) as error:
             raise Unavailable(f"cluster.tls.ca_file cannot be read: {error}") from error
         found["data"] = {

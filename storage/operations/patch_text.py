@@ -8,7 +8,6 @@ neither finds a hunk at an offset, and libgit2 reads neither `--no-prefix` nor S
 from __future__ import annotations
 
 import base64
-import codecs
 import contextlib
 import dataclasses
 import datetime
@@ -19,6 +18,7 @@ from collections.abc import Iterator
 
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.text_files import UndecodableText, as_utf8, marked_encoding
 
 _MODES = {b"%o" % mode: mode for mode in (0o100644, 0o100755, 0o120000, 0o160000)}
 _PERMISSIONS = re.compile(rb"100[0-7]{3}")
@@ -99,17 +99,16 @@ def undo_windows_encoding(text: bytes) -> tuple[bytes, bool]:
     """Converts a patch that was saved on Windows (UTF-16, byte order mark, CRLF) back to git's
     form. Also returns whether that may have lost bytes of the files.
     """
-    is_utf16 = text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    is_converted = marked_encoding(text) is not None
     try:
-        text = text.decode("utf-16").encode() if is_utf16 else text.removeprefix(codecs.BOM_UTF8)
-    except UnicodeError:
-        raise InvalidArgument(
-            "the patch has a UTF-16 byte order mark but is not valid UTF-16"
-        ) from None
+        text = as_utf8(text)
+    except UndecodableText as error:
+        raise InvalidArgument(f"the patch {error}") from None
+
     # Git's own lines end with LF, also in the diff of a file with CRLF.
     if text.count(b"\r\n") == text.count(b"\n"):
         return text.replace(b"\r\n", b"\n"), True
-    return text, is_utf16
+    return text, is_converted
 
 
 def file_patches(text: bytes) -> Iterator[FilePatch]:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 FORMAT_VERSION = 1
 _MAGIC = b"qrpa"
@@ -40,12 +41,14 @@ def read_keys(path: Path) -> list[bytes]:
     try:
         if path.stat().st_mode & 0o007 and sys.platform != "win32":  # it has no modes
             raise ConfigError(f"all users may read the key {path}", next_step=f"chmod 600 {path}")
-        lines = [line.strip() for line in path.read_text("utf-8-sig").splitlines()]
+        lines = [line.strip() for line in decode_text(path.read_bytes()).splitlines()]
         keys = [_decoded(line) for line in lines if line and not line.startswith("#")]
     except OSError as error:
         step = "run this as the key's owner" if isinstance(error, PermissionError) else _FIND_KEY
         fault = f"cannot read the key {path}: {error.strerror}"
         raise ConfigError(fault, next_step=step) from error
+    except UndecodableText as error:
+        raise ConfigError(f"the key {path} {error}") from None
     except ValueError:
         keys = []
     if not keys or any(len(key) != _KEY_BYTES for key in keys):

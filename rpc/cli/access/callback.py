@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 _FILE_BYTES_MAX = 32768  # more than a node takes, in any encoding
 _COLUMNS = (
@@ -141,9 +141,9 @@ def read_secret(
     """
     try:
         with click.open_file(name, "rb") as file:
-            secret = as_utf8(file.read(_FILE_BYTES_MAX)).decode().replace("\r\n", "\n").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is not text"
+            secret = decode_text(file.read(_FILE_BYTES_MAX)).replace("\r\n", "\n").strip()
+    except (OSError, UndecodableText) as error:
+        why = error.strerror if isinstance(error, OSError) else f"it {error}"
         raise Failure(
             f"cannot read {what}: {why}; nothing was tried",
             next_step=advice,

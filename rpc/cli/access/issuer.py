@@ -11,10 +11,11 @@ from quorepo.rpc.cli.access.options import read_key
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.failures import ReadCommand
+from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure, ReadCommand
 from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.client.literals import TokenOperation
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 if TYPE_CHECKING:
     from quorepo.types import Issuer
@@ -135,7 +136,7 @@ def add(
                 name, pems, below=below, operations=operations or None, **common
             )
         else:
-            text = None if jwks is None else read_key(jwks).decode(errors="replace")
+            text = None if jwks is None else _read_jwks(jwks)
             common.update(client_id=client_id, scopes=scopes, name_claim=name_claim)
             added = client.access.add_oidc_issuer(name, url, jwks=text, **common)
 
@@ -206,6 +207,13 @@ def remove(name: str, request_id: str | None, settings: Settings) -> None:
     with api_client(settings) as client:
         change = client.access.remove_issuer(name, request_id=request_id)
     emit_change(change, {"name": name}, settings.output, f"removed issuer {name}")
+
+
+def _read_jwks(given: str) -> str:
+    try:
+        return decode_text(read_key(given))
+    except UndecodableText as error:
+        raise Failure(f"the JWKS {error}; nothing was tried", exit_code=EXIT_USAGE) from None
 
 
 def _document(found: Issuer) -> dict[str, Any]:

@@ -11,7 +11,6 @@ import click
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.storage.text_files import as_utf8
 
 ROLE = click.Choice(("none", "read", "write", "admin"), case_sensitive=False)
 _KEY_BYTES_MAX = 256 * 1024
@@ -60,7 +59,7 @@ def read_key(given: str) -> bytes:
         return given.encode(errors="replace")
     try:
         with Path(given).expanduser().open("rb") as file:
-            return as_utf8(file.read(_KEY_BYTES_MAX))
+            return file.read(_KEY_BYTES_MAX)
     except (OSError, RuntimeError) as error:  # RuntimeError: ~NAME of no user
         raise Failure(
             f"cannot read the key file: {error}; nothing was tried",

@@ -35,7 +35,7 @@ from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_loopback, stays_here
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, as_utf8
 
 _LOG_BYTES_MAX = 4 * 1024 * 1024  # of the end of each log
 _METRICS_TIMEOUT_S = 5.0
@@ -322,7 +322,7 @@ def _words_of(path: Path) -> Iterable[str]:
     """Yields a file's lines and their quoted words, because a users file has one token a line."""
     try:
         text = as_utf8(path.read_bytes()[:_SECRET_BYTES_MAX]).decode(errors="replace")
-    except OSError:
+    except OSError, UndecodableText:
         return  # a file that cannot be read cannot get into the bundle either
     for line in text.splitlines():
         yield line

@@ -22,7 +22,7 @@ from quorepo.rpc.cli.common.saved_login import LoginError, current_token, is_log
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 if TYPE_CHECKING:
     from quorepo.rpc.cli.common.context_file import Context
@@ -105,10 +105,11 @@ def _read_token(token_file: str) -> str:
             raise Failure(str(error)) from error
 
     try:
-        return as_utf8(Path(token_file).read_bytes()).decode().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        return decode_text(Path(token_file).read_bytes()).strip()
+    except (OSError, UndecodableText) as error:
+        why = error if isinstance(error, OSError) else f"it {error}"
         raise Failure(
-            f"cannot read the token file {token_file!r}: {error}",
+            f"cannot read the token file {token_file!r}: {why}",
             conclusion="nothing was tried",
             next_step="pass --token-file FILE, or correct the context: quorepo context add",
             exit_code=EXIT_USAGE,

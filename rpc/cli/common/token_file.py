@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from quorepo.rpc.cli.common.failures import EXIT_PARTLY, Failure
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.common.tokens import new_token, token_digest
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 if TYPE_CHECKING:
     from quorepo.types import NewCredential
@@ -98,7 +98,10 @@ def _publish(pending: Path, path: Path, token: str) -> None:
 
 
 def _read(path: Path) -> str:
-    return as_utf8(path.read_bytes()).decode(errors="replace").strip()
+    try:
+        return decode_text(path.read_bytes()).strip()
+    except UndecodableText as error:
+        raise Failure(f"the token file {str(path)!r} {error}") from None
 
 
 def _id(token: str) -> str:

@@ -22,7 +22,7 @@ from typing import Any
 
 from quorepo import Client, __version__, errors
 from quorepo.cluster.members.formation import SHARE_ONE_INIT
-from quorepo.cluster.peer.certificates import MEMBER_DNS_NAME, node_dns_name
+from quorepo.cluster.peer.certificates import MEMBER_DNS_NAME, load_pair, node_dns_name, strict_pem
 from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.cluster.state.levels import Registration, is_too_old
 from quorepo.cluster.state.reader import StateReader
@@ -41,7 +41,8 @@ from quorepo.rpc.node.healthcheck import own_endpoint
 from quorepo.rpc.node.stored_identity import was_member
 from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
+from quorepo.storage.text_files import as_utf8
 from quorepo.v1 import cluster_pb2
 
 _SKEW_WARNING_S, _SKEW_ERROR_S = 2.0, 60.0
@@ -190,9 +191,10 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     tls = machine.config.cluster.tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # with the checks that a node makes
     try:
-        context.load_verify_locations(tls.ca_file)
-        context.load_cert_chain(tls.certificate_file, tls.key_file)
-    except (OSError, ssl.SSLError) as error:
+        context.load_verify_locations(cadata=read_ca_file(tls.ca_file).decode())
+        chain = strict_pem(as_utf8(tls.certificate_file.read_bytes()))
+        load_pair(context, chain, strict_pem(as_utf8(tls.key_file.read_bytes())))
+    except (OSError, ValueError, ConfigError) as error:
         yield Finding(11, "skipped", f"no usable peer certificate ({error})", "see check 7")
         return
     context.set_alpn_protocols(["h2"])
@@ -420,7 +422,7 @@ def _skew_s(machine: Machine, url: str) -> float:
     connection: http.client.HTTPConnection
     if parts.scheme == "https":
         # Either node may be behind a proxy, so the other's CA need not be that of our listener.
-        context = client_context(ca_file=machine.config.cluster.tls.ca_file)
+        context = client_context(ca_pem=read_ca_file(machine.config.cluster.tls.ca_file))
         context.load_default_certs()
         if (tls := machine.config.http.tls) and tls.ca_file:
             context.load_verify_locations(cadata=read_ca_file(tls.ca_file).decode())

@@ -33,7 +33,7 @@ from quorepo.rpc.cli.login.discovery import (
     other_nodes,
 )
 from quorepo.rpc.common.labels import with_label
-from quorepo.storage.text_files import as_utf8
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 _OVERRIDES = ("QUOREPO_TOKEN", "QUOREPO_ENDPOINT", "QUOREPO_CONTEXT", "QUOREPO_CA_FILE")
 
@@ -200,7 +200,10 @@ def _read_token(cluster: Cluster, given: Settings) -> str:
     if sys.stdin.isatty():
         token: str = click.prompt(f"Token for {cluster.url}", hide_input=True, err=True)
     else:
-        token = as_utf8(sys.stdin.buffer.read()).decode(errors="replace")
+        try:
+            token = decode_text(sys.stdin.buffer.read())
+        except UndecodableText as error:
+            raise Failure(f"the token on standard input {error}", exit_code=EXIT_USAGE) from None
     if not re.fullmatch(r"[!-~]+", token.strip()):
         what = "expected one token on standard input, without spaces or invisible characters"
         raise Failure(what, exit_code=EXIT_USAGE)

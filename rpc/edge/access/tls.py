@@ -48,6 +48,7 @@ from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.external_calls import ExternalCall
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.text_files import as_utf8
 
 log = logging.getLogger(__name__)
 
@@ -466,8 +467,8 @@ def api_credentials(config: NodeConfig) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(
         trusted_by(config.grpc.tls, own),
         # For a listener with client_ca_file, which admits the nodes' certificates.
-        private_key=strict_pem(own.key_file.read_bytes()),
-        certificate_chain=strict_pem(own.certificate_file.read_bytes()),
+        private_key=strict_pem(as_utf8(own.key_file.read_bytes())),
+        certificate_chain=strict_pem(as_utf8(own.certificate_file.read_bytes())),
     )
 
 

@@ -31,6 +31,7 @@ from quorepo.storage.disk.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.external_calls import call_external
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.text_files import UndecodableText, decode_text
 
 log = logging.getLogger(__name__)
 
@@ -199,7 +200,9 @@ def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
     """The name, the entry and the SSH keys of each user."""
     text = read_private(path, "tokens_file", "auth")
     try:
-        data = tomllib.loads(text.decode())
+        data = tomllib.loads(decode_text(text))
+    except UndecodableText as error:
+        raise ConfigError(f"auth.tokens_file {str(path)!r} {error}") from None
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"auth.tokens_file {str(path)!r} is not TOML: {error}") from error
     for user, value in data.items():

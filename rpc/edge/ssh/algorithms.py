@@ -67,7 +67,7 @@ def _has_fast_defaults(tls: TlsSection) -> bool:
     """Returns whether the cluster was founded with 0.9.0 or later."""
     try:
         return is_marked(tls)
-    except OSError as error:  # a node with host key files serves without the CA's key
+    except (OSError, ValueError) as error:  # a node with host key files needs no CA key
         message = "cannot read the CA's key, so SSH defaults to all supported algorithms"
         log.warning(message, extra=fields(error=str(error)))
         return False

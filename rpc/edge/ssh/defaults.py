@@ -23,6 +23,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.logs import fields
+from quorepo.storage.text_files import as_utf8
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ _UNUSABLE = (ConfigError, OSError, ValueError, UnsupportedAlgorithm)  # the load
 def is_marked(tls: TlsSection) -> bool:
     """Returns whether the cluster's CA is marked for the SSH defaults of 0.9.0 and later.
 
-    Returns False on a node without the CA's key. Raises OSError.
+    Returns False on a node without the CA's key. Raises OSError or UndecodableText.
     """
     return _is_in_key_file(tls) or _is_recorded(tls)
 
@@ -61,7 +62,8 @@ def lost_mark_warning(config: NodeConfig) -> str:
 
 
 def _is_in_key_file(tls: TlsSection) -> bool:
-    return tls.ca_key_file is not None and SSH_DEFAULTS_MARK in tls.ca_key_file.read_bytes()
+    path = tls.ca_key_file
+    return path is not None and SSH_DEFAULTS_MARK in as_utf8(path.read_bytes())
 
 
 def _is_recorded(tls: TlsSection) -> bool:

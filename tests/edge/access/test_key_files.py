@@ -40,7 +40,7 @@ def files(tmp_path_factory):
     }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_key_of_putty_is_the_same_key(files, encoding):
     assert openssh_line(files["putty"].encode(encoding)) == f"{files['line']} Zoë's laptop: 2030"
 

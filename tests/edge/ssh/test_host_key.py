@@ -57,6 +57,12 @@ def test_each_new_ca_has_its_own_two_keys(tmp_path: Path) -> None:
     assert not one.items() & other.items()
 
 
+def test_a_ca_key_in_utf16_gives_the_same_host_keys(tmp_path: Path) -> None:
+    pem = make_authority(NOW).key_pem
+    converted = pem.decode().encode("utf-16")
+    assert offered(private(tmp_path / "a", converted)) == offered(private(tmp_path / "b", pem))
+
+
 def test_derived_keys_never_change_and_an_old_ca_gets_ecdsa_only_on_request(tmp_path: Path) -> None:
     """Clients remember the keys: another derivation would lock them out."""
     key = ec.derive_private_key(12345678901234567890, ec.SECP256R1())

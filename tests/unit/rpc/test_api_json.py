@@ -51,7 +51,7 @@ def test_the_details_of_an_error_have_text_too():
     assert to_document(error)["details"][0]["mismatches"][0]["name"] == "refs/heads/a"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_files_of_other_systems_are_read(encoding):
     assert documents_in('{"a": "ü"}\r\n{\r\n}\r\n'.encode(encoding)) == [{"a": "ü"}, {}]
 

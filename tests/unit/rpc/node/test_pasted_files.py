@@ -38,7 +38,6 @@ from quorepo.rpc.node import enrol, file_checks
 from quorepo.rpc.node.file_checks import file_problems, file_warnings
 from quorepo.rpc.node.serve import prepare
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.text_files import as_utf8
 
 NOW = datetime.datetime.now(datetime.UTC)
 PEM, PLAIN = serialization.Encoding.PEM, serialization.NoEncryption()
@@ -73,11 +72,11 @@ HARMLESS = {
     "as it is": lambda text: text,
     "byte order mark": lambda text: codecs.BOM_UTF8 + text,
     "CRLF": lambda text: text.replace(b"\n", b"\r\n"),
+    "UTF-16": lambda text: text.decode().encode("utf-16"),
     "no last line end": bytes.rstrip,
 }
 FORMS = HARMLESS | {
     "CR": lambda text: text.replace(b"\n", b"\r"),
-    "UTF-16": lambda text: text.decode().encode("utf-16"),
     "indented": lambda text: textwrap.indent(text.decode(), "    ").encode(),
     "one line": lambda text: text.replace(b"\n", b" "),
     "escaped": lambda text: json.dumps(text.decode()).encode(),
@@ -262,15 +261,19 @@ def test_a_founder_names_a_ca_key_that_is_not_ecdsa(tmp_path):
     assert str(tmp_path / CA_FILES[1]) in file_problems(node.config)[0]
 
 
-def test_the_configuration_itself_may_have_a_byte_order_mark(tmp_path):
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_configuration_itself_may_have_a_byte_order_mark(tmp_path, encoding):
     node = Node(tmp_path, "founder", None)
-    node.path.write_bytes(codecs.BOM_UTF8 + node.path.read_bytes())
+    node.path.write_text(node.path.read_text(), encoding)
     assert load_config(node.path, {}) == node.config
     node.path.write_text('ssh.ciphers = "a,b"')
     with pytest.raises(ConfigError, match=r"ssh\.ciphers: must be an array"):
         load_config(node.path, {})
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_a_clients_file_is_decoded_by_its_byte_order_mark(encoding):
-    assert as_utf8("\N{BYTE ORDER MARK}token".encode(encoding)) == b"token"
+def test_a_certificate_appended_to_a_utf16_file_is_not_silently_lost(tmp_path):
+    node = Node(tmp_path, "member", None)
+    node.paste({CA_FILES[0]: "UTF-16"})
+    with (tmp_path / CA_FILES[0]).open("ab") as file:
+        file.write(CA.certificate_pem)
+    assert "mixes two encodings" in file_problems(node.config)[0]

@@ -76,16 +76,24 @@ def test_only_an_archive_without_a_key_shows_content(group, archive, root, keys)
     assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
 
 
-def key_file(folder, text, mode=0o600):
+def key_file(folder, text, mode=0o600, encoding="utf-8"):
     path = folder / "key"
-    path.write_bytes(text.encode())
+    path.write_bytes(text.encode(encoding))
     path.chmod(mode)
     return path
 
 
-def test_keys_as_people_save_them(tmp_path):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
+def test_keys_as_people_save_them(tmp_path, encoding):
     text = f"\ufeff{KEY.hex().upper()} \r\n\r\n# before\r\n{base64.b64encode(OTHER).decode()}"
-    assert read_keys(key_file(tmp_path, text)) == [KEY, OTHER]
+    assert read_keys(key_file(tmp_path, text, encoding=encoding)) == [KEY, OTHER]
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le"])
+def test_a_key_file_that_cannot_be_decoded_is_not_called_a_lost_key(tmp_path, encoding):
+    with pytest.raises(ConfigError, match="save it as UTF-8") as refusal:
+        read_keys(key_file(tmp_path, f"# clé\n{KEY.hex()}", encoding=encoding))
+    assert "no copy" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("text", ["", "my passphrase", KEY.hex()[:32], "z" * 64])
