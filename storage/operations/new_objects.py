@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import functools
 import weakref
+from binascii import unhexlify
 from collections.abc import Mapping, Sequence, Sized
 from typing import IO
 
 from cachetools import LRUCache
+from dulwich.errors import ObjectFormatException
+from dulwich.objects import parse_tree
 
-from quorepo.storage.errors import NotFound
+from quorepo.storage.errors import NotFound, Rejected
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
-from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import Commit, parse_commit
 from quorepo.storage.history.diff.changed_paths import Change, changed_paths
 from quorepo.storage.history.history_source import History
@@ -22,7 +24,7 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import charge, is_limited
 
-_FOLDER = 0o040000
+_FOLDER, _TYPE_BITS = 0o040000, 0o170000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for queries
 # What one operation remembers, because each commit of a rebase asks for the same several times.
 _COMMITS_CACHED_MAX = 4096
@@ -150,7 +152,10 @@ class NewObjects:
         return tree
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
-        """Returns a tree's entries as a map from name to (mode, raw id)."""
+        """Returns a tree's entries as a map from name to (mode, raw id).
+
+        Raises NotFound, or Rejected for a malformed tree.
+        """
         type_num, content = self.get(tree)
         if type_num != TREE:
             raise NotFound(f"object {tree.hex()} is no tree")
@@ -159,15 +164,13 @@ class NewObjects:
             if self._base_bytes_left >= 0:
                 self._bases[tree] = content
 
-        found, position, size = {}, 0, self._packs.object_format.hash_bytes
-        while position < len(content):
-            space = content.index(b" ", position)
-            end = content.index(b"\0", space)
-            digits = content[position:space]
-            mode = _FOLDER if KIND_OF[digits] == TREE else int(digits, 8)
-            found[content[space + 1 : end]] = (mode, content[end + 1 : end + 1 + size])
-            position = end + 1 + size
-        return found
+        try:
+            return {
+                name: (_FOLDER if mode & _TYPE_BITS == _FOLDER else mode, unhexlify(oid))
+                for name, mode, oid in parse_tree(content, self._packs.object_format.hash_bytes)
+            }
+        except (ObjectFormatException, ValueError) as error:  # relaxed fsck settings admit it
+            raise Rejected(f"tree {tree.hex()} is malformed: {error}") from error
 
     def add_commit(
         self,
