@@ -15,6 +15,7 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, Fail
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import console, draw, emit, emit_done, note, table, visible
 from quorepo.rpc.cli.common.unit_options import Duration
+from quorepo.rpc.common.units import size_text
 
 if TYPE_CHECKING:
     from quorepo.rpc.cli.common.tables import Table
@@ -143,8 +144,8 @@ def _tables(activity: Activity) -> list[Table]:
                 _cell(row.name),
                 row.requests,
                 f"{row.cpu_s:.2f}s",
-                _size(row.received_bytes),
-                _size(row.sent_bytes),
+                size_text(row.received_bytes),
+                size_text(row.sent_bytes),
             )
             for row in rows
         ]
@@ -159,7 +160,7 @@ def _row(request: RunningRequest) -> tuple[str, ...]:
         *map(_cell, (request.user, request.repository, request.action, request.via, request.phase)),
         _age(request.age_s),
         f"{request.cpu_s:.1f}s",
-        _size(request.received_bytes + request.sent_bytes),
+        size_text(request.received_bytes + request.sent_bytes),
     )
 
 
@@ -181,10 +182,3 @@ def _age(seconds: float) -> str:
         return f"{seconds:.1f}s"
     minutes, rest = divmod(int(seconds), 60)
     return f"{minutes}m{rest:02}s" if minutes < 60 else f"{minutes // 60}h{minutes % 60:02}m"
-
-
-def _size(size_bytes: int) -> str:
-    for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
-        if size_bytes >> shift:
-            return f"{size_bytes / (1 << shift):.1f}{unit}"
-    return f"{size_bytes}B"

@@ -23,6 +23,7 @@ from quorepo.cluster.disk.identity import FORMAT_VERSION
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
+from quorepo.rpc.common.units import size_text
 from quorepo.rpc.node.requirements import file_system, machine_problems
 from quorepo.rpc.node.stored_identity import refuse_new_host_name
 from quorepo.storage.disk import disk_error
@@ -313,7 +314,7 @@ def check_free_space(machine: Machine) -> Iterator[Finding]:
     reserve = machine.config.storage.reserve_bytes
     status = os.statvfs(folder)
     free, whole = status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
-    numbers = f"{_gib(free)} of {_gib(whole)} free, reserve {_gib(reserve)}"
+    numbers = f"{size_text(free)} of {size_text(whole)} free, reserve {size_text(reserve)}"
     resumes = f"writes resume automatically at {RECOVERY_PERCENT} % above the reserve"
     step = f"free up space or enlarge the disk of {folder}; {resumes}"
     # A disk that is a cache fills up to the space that the operator chose.
@@ -385,7 +386,3 @@ def _existing(path: Path) -> Path:
     while not path.is_dir() and path != path.parent:
         path = path.parent
     return path
-
-
-def _gib(size: int) -> str:
-    return f"{size / 1024**3:.2f} GiB"

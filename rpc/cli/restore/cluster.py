@@ -34,6 +34,7 @@ from quorepo.rpc.cli.common.failures import (
 from quorepo.rpc.cli.common.moments import typed_at
 from quorepo.rpc.cli.common.output import emit_done, note, say
 from quorepo.rpc.cli.common.progress import progress
+from quorepo.rpc.common.units import size_text
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.config.shared_keys import safeguards_of
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed_issuer
@@ -248,7 +249,7 @@ def _forecast(report: Report) -> Iterator[str]:
         more = f" and {len(refs) - len(shown)} more" if len(refs) > len(shown) else ""
         lines.append(f"  {path}: {', '.join(shown) or 'no refs'}{more}")
     yield from _some(lines)
-    needed, free = (f"{report[key] / 1024**2:,.1f} MiB" for key in ("needed_bytes", "free_bytes"))
+    needed, free = (size_text(report[key]) for key in ("needed_bytes", "free_bytes"))
     yield f"room: {needed} needed, {free} free; time: about {report['estimated_s']} s"
 
 

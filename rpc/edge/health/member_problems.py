@@ -22,6 +22,7 @@ from quorepo.cluster.state.levels import (
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, SNAPSHOTS_GUIDE
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
 from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
 from quorepo.rpc.edge.health.group_problems import EMPTY_DISK_PHASES, has_working_majority, is_heard
 from quorepo.rpc.edge.health.link_problems import is_cut_off
@@ -423,7 +424,9 @@ def _of_disk(
     elif condition.disk_lacks:
         inodes = condition.disk_lacks == "inodes"
         left = (
-            f"{condition.disk_free_inodes} inodes" if inodes else _size(condition.disk_free_bytes)
+            f"{condition.disk_free_inodes} inodes"
+            if inodes
+            else size_text(condition.disk_free_bytes)
         )
         yield Problem(
             Kind.DISK_FULL,
@@ -459,7 +462,7 @@ def _of_role(
             Kind.PACKS_MISSING,
             "warning",
             f"{name} is missing {node.packs_missing} of {node.packs_total} packs "
-            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it is fetching them "
+            f"({size_text(node.missing_bytes)}): its disk lost them, and it is fetching them "
             "from the other nodes",
             "quorepo status -W shows the progress; if they stay missing, quorepo cluster verify "
             "names them",
@@ -553,7 +556,3 @@ def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
         step = f"no action if it should remain a learner. To make it a voter: {promote}"
     what = f"{name} is a learner ({how_far}): it does not count toward the majority"
     return Problem(Kind.LEARNER, "info", what, step)
-
-
-def _size(size_bytes: int) -> str:
-    return f"{size_bytes / 2**20:.0f} MiB"

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.request.phases import Phase
@@ -355,7 +356,7 @@ async def _in_time(*, is_cold: bool) -> AsyncIterator[None]:
 
 def _progress(response: core_pb2.LoadResponse) -> str:
     percent = 100 * response.loaded_bytes // max(1, response.total_bytes)
-    return f"Loading from cold storage: {percent}% of {response.total_bytes / 2**20:.1f} MiB\r"
+    return f"Loading from cold storage: {percent}% of {size_text(response.total_bytes)}\r"
 
 
 def _pack_files(repository: PackSetDescription, digests: Iterable[bytes]) -> Iterable[Path]:

@@ -187,7 +187,7 @@ def test_a_push_as_to_gerrit_is_told_that_it_changes_no_branch(
 @pytest.mark.parametrize(
     ("step", "line"),
     [
-        ("replicate_pack", b"Copying the pack to a majority of nodes (0.2 MiB)\n"),
+        ("replicate_pack", b"Copying the pack to a majority of nodes (195.4 KiB)\n"),
         ("propose", b"Waiting for a majority to agree\n"),
     ],
 )

@@ -248,7 +248,7 @@ SITUATIONS = {
         condition(2, disk_lacks="bytes", disk_free_bytes=50 * 2**20), "degraded", {"disk_full"},
         "pushes and clones at n1, n2; clones only at n3 (its disk is full: fewer free bytes than "
         "its reserve)",
-        ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes plus 5 %)"],
+        ONE_MAY_FAIL, ["n3 is full (50.0 MiB free, less than storage.reserve_bytes plus 5 %)"],
     ),
     "all disks below their reserve": (
         all_of(*(condition(position, disk_lacks="bytes") for position in range(3))), "unavailable",
