@@ -1,14 +1,14 @@
 """Parses the options that take a point in time, and formats that time for a plan.
 
-Owns the spellings of dates and zones, and the refusal of a text that has two meanings.
+Dates are read by `fromisoformat` and `strptime`. A text that has two meanings is refused.
+dateutil would guess instead, and reads `UTC+1` as an hour west of UTC.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-import zoneinfo
-from datetime import MAXYEAR, MINYEAR, UTC, date, datetime, time, timedelta, timezone, tzinfo
+from datetime import MAXYEAR, MINYEAR, UTC, date, datetime, time, timedelta, timezone
 from typing import TYPE_CHECKING
 
 import click
@@ -21,12 +21,20 @@ if TYPE_CHECKING:
     from quorepo.types import Revision
 
 _TYPED_AT = "quorepo.typed_at"
-_MONTHS = (
-    *("january", "february", "march", "april", "may", "june", "july"),
-    *("august", "september", "october", "november", "december"),
-)
-_WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
-_DAYS_BACK = {"": 0, "today": 0, "yesterday": 1}
+_WEEKDAYS = ("MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN")
+_DAYS_BACK = {"TODAY": 0, "YESTERDAY": 1}
+# The formats besides ISO 8601, without the weekday, the zone and commas.
+_FORMATS = [
+    layout.format(clock)
+    for layout in (
+        "%b %d {} %Y",  # git log, and date(1)
+        "%d %b {} %Y",  # date(1) in Britain
+        "%d %b %Y {}",  # mail, and date(1) in the US
+        "%Y/%m/%d {}",  # Go's logs
+        "%Y-%m-%d {}",
+    )
+    for clock in ("%H:%M:%S", "%H:%M", "%H:%M:%S.%f", "%I:%M:%S %p")
+]
 # Hours east of UTC. CST, IST, BST and others are missing because several zones use them.
 _ZONES = {
     name: timezone(timedelta(hours=hours))
@@ -56,15 +64,10 @@ _EPOCH = re.compile(
     r"(?:@(?P<any>[0-9]{1,12}(?:\.[0-9]+)?)|@?(?P<s>1[0-9]{9})(?P<rest>[0-9]{3}|\.[0-9]+)?)"
     r"(?: [-+][0-9]{4})?"
 )
-_CLOCK = re.compile(
-    r"(?:(?<=[0-9])[T_]|(?<=[0-9]{4}):|\b)(?P<hour>[0-9]{1,2}):(?P<minute>[0-9]{2})"
-    r"(?::(?P<second>[0-9]{2})(?:[.,](?P<fraction>[0-9]+))?)?(?![0-9:])"
-    r"(?: ?(?P<half>[AP])\.?M\b\.?)?",
-    re.IGNORECASE,
-)
-_FULL_HOUR = re.compile(r"(?<!\S)([0-9]{1,2})(?= ?[AP]\.?M\b)", re.IGNORECASE)  # 2pm
-_OFFSET = re.compile(r"(?:UTC|GMT)?([-+])([0-9]{1,2})(?::?([0-5][0-9]))?", re.IGNORECASE)
-_COMMENT = re.compile(r" \([^()]*\)$| m=[-+][0-9.]+$")  # of RFC 2822 and JavaScript; of Go
+# The zone is the last word after the time of day, but date(1) prints the year after it.
+_ZONE = re.compile(r"(.*:[0-9]{2}.*?) (?![AP]M\b)([A-Z]+|[-+][0-9:]+)( [0-9]{4})?")
+# Mail ends with a comment. Go names the zone after its offset, and adds a monotonic clock.
+_COMMENT = re.compile(r" \([^()]*\)$|(?<= [-+][0-9]{4}) (?:[A-Z]+|[-+][0-9]+)(?: M=[-+][0-9.]+)?$")
 
 
 class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
@@ -156,100 +159,70 @@ def parse_date(text: str, today: date) -> datetime:
         Unclear: the text has several meanings, or contradicts itself.
         ValueError, OverflowError: it is no time.
     """
-    text = _COMMENT.sub("", " ".join(text.split()))
+    text = _COMMENT.sub("", " ".join(text.upper().split()))
     if epoch := _EPOCH.fullmatch(text):
         seconds = epoch["any"] or f"{epoch['s']}.{(epoch['rest'] or '').lstrip('.')}"
         return datetime.fromtimestamp(float(seconds), UTC)
+
+    zone = ""
+    if found := _ZONE.fullmatch(text):
+        text, zone = found[1] + (found[3] or ""), found[2]
+
     try:
-        written, zone = datetime.fromisoformat(text), ""
+        written = datetime.fromisoformat(text)
     except ValueError:
-        written, zone = _read(text, today)
-    return (written if written.tzinfo else _in_zone(written, zone)).astimezone(UTC)
+        written = _parse_words(text.replace(",", " ").split(), today)
+
+    if written.tzinfo is None:
+        written = _in_zone(written, zone)
+    elif zone:
+        raise ValueError("the text has two zones")
+    return written.astimezone(UTC)
 
 
-def _read(text: str, today: date) -> tuple[datetime, str]:
-    """The date and time, and the name of the zone if there is one. Words may have any order."""
-    text = _FULL_HOUR.sub(r"\1:00", text)
-    clock = _CLOCK.search(text)
-    rest = f"{text[: clock.start()]} {text[clock.end() :]}" if clock else text
-    offsets, weekdays, names, day = [], [], [], []
-    for word in rest.replace(",", " ").split():
-        if offset := _OFFSET.fullmatch(word):
-            minutes = int(f"{offset[1]}1") * (int(offset[2]) * 60 + int(offset[3] or 0))
-            offsets.append(timezone(timedelta(minutes=minutes)))
-        elif weekday := _name_number(word, _WEEKDAYS):
-            weekdays.append(weekday)
-        elif re.search("[0-9]", word) or _name_number(word, _MONTHS) or word.lower() in _DAYS_BACK:
-            day.append(word)
-        elif word != "at":
-            names.append(word)
-    if not (clock or day) or len(names) > 1 or len(set(offsets)) > 1:
-        raise ValueError(text)
-    found = _day(" ".join(day).lower(), today)
-    if any(weekday != found.isoweekday() for weekday in weekdays):
-        raise Unclear(f"names a different weekday than {found}, which is a {found:%A}")
-    written = datetime.combine(found, _time(clock) if clock else time(), *offsets[:1])
-    return written, "".join(names)
+def _parse_words(words: list[str], today: date) -> datetime:
+    """Parses a date that is not ISO 8601 and has no zone. Raises ValueError or Unclear."""
+    first, *rest = words
+    if first in _DAYS_BACK:
+        words = [str(today - timedelta(days=_DAYS_BACK[first])), *(rest or ["0:00"])]
+    elif ":" in first:
+        words = [str(today), *words]
+    elif first in _WEEKDAYS:
+        words = rest
+
+    written = _parse_format(" ".join(words))
+    if first in _WEEKDAYS and first != _WEEKDAYS[written.weekday()]:
+        raise Unclear(f"names a different weekday than {written.date()}, which is a {written:%A}")
+    return written
 
 
-def _name_number(word: str, names: tuple[str, ...]) -> int:
-    """Returns the position, from 1, of the name that the word is or abbreviates; 0 if none."""
-    start = word.lower().removesuffix(".")
-    return next((n for n, name in enumerate(names, 1) if start[2:] and name.startswith(start)), 0)
+def _parse_format(text: str) -> datetime:
+    for known in _FORMATS:
+        with contextlib.suppress(ValueError):
+            return datetime.strptime(text, known)  # noqa: DTZ007 (the caller adds the zone)
+    raise ValueError("the text has no known format")
 
 
-def _day(text: str, today: date) -> date:
-    if text in _DAYS_BACK:
-        return today - timedelta(days=_DAYS_BACK[text])
-    words = re.split(r"[-/. ]+", re.sub(r"(?<=[0-9])(st|nd|rd|th)\b", "", text))
-    months = [month for word in words if (month := _name_number(word, _MONTHS))]
-    numbers = [word for word in words if word.isdecimal()]
-    years = [word for word in numbers if len(word) == len("2030")]
-    if len(months) + len(numbers) != len(words) or len(months) > 1 or len(words) not in (2, 3):
-        raise ValueError(text)
-    if len(years) != 1:
-        raise Unclear("has no four-digit year; write the date as in 2030-01-31")
-    first, second = (*months, *(int(word) for word in numbers if word not in years))
-    if not months and words[0] not in years:
-        if first != second and max(first, second) <= len(_MONTHS):
-            raise Unclear(
-                f"is ambiguous; write {years[0]}-{first:02}-{second:02} or "
-                f"{years[0]}-{second:02}-{first:02} (year, month, day)"
-            )
-        first, second = sorted((first, second))
-    return date(int(years[0]), first, second)
+def _in_zone(written: datetime, zone: str) -> datetime:
+    """Gives a time its zone: an offset, an abbreviation, or if that is empty, the local zone."""
+    if zone.startswith(("+", "-")):
+        return datetime.fromisoformat(written.isoformat() + zone)
 
-
-def _time(clock: re.Match[str]) -> time:
-    hour = int(clock["hour"])
-    if clock["half"]:
-        if hour not in range(1, 13):
-            raise ValueError(clock[0])
-        hour = hour % 12 + (12 if clock["half"] in "Pp" else 0)
-    microsecond = int((clock["fraction"] or "")[:6].ljust(6, "0"))
-    return time(hour, int(clock["minute"]), int(clock["second"] or 0), microsecond)
-
-
-def _in_zone(written: datetime, name: str) -> datetime:
-    """Gives a time without an offset the zone of this name, or the local zone."""
-    zone: tzinfo | None = None
-    if "/" in name:
-        with contextlib.suppress(zoneinfo.ZoneInfoNotFoundError, OSError):
-            zone = zoneinfo.ZoneInfo(name)
     # The two folds differ where a change of the clocks repeats or skips the time.
-    stamps = sorted({written.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1)})
-    meanings = [datetime.fromtimestamp(stamp, UTC).astimezone(zone) for stamp in stamps]
+    stamps = sorted({written.replace(fold=fold).timestamp() for fold in (0, 1)})
+    meanings = [datetime.fromtimestamp(stamp, UTC).astimezone() for stamp in stamps]
     real = [one for one in meanings if one.replace(tzinfo=None) == written]
-    if name and zone is None:
+    if zone:
         # date(1) prints the abbreviation of this machine's zone, whatever it means elsewhere.
-        if own := [one for one in real if one.tzname() == name.upper()]:
+        if own := [one for one in real if one.tzname() == zone]:
             return own[0]
-        if name.upper() in _ZONES:
-            return written.replace(tzinfo=_ZONES[name.upper()])
+        if zone in _ZONES:
+            return written.replace(tzinfo=_ZONES[zone])
         raise Unclear(
-            f"has the zone {name!r}, which is ambiguous or unknown; "
-            "write UTC, an offset such as +0530, or a name such as Europe/Berlin"
+            f"has the zone {zone!r}, which is ambiguous or unknown; "
+            "write UTC, or an offset such as +0530"
         )
+
     if len(meanings) == 1 or written.time() == time():  # a day begins once, whatever the clocks do
         return (real or meanings[::-1])[0]
     offsets = " or ".join(f"{one:%z}" for one in meanings)

@@ -34,15 +34,13 @@ def test_every_form_is_understood(local_zone):
         "1 week, 2 days ago": "22 12:00",
         "an hour ago": "31 11:00",
         "yesterday": "29 22:00",
-        "yesterday 2pm": "30 12:00",
-        "Yesterday at 14:00": "30 12:00",
+        "Yesterday 14:00": "30 12:00",
         "9:30 UTC": "31 09:30",
         "2030-01-10": "09 22:00",
         "20300110": "09 22:00",
         "2030-01-10 08:00": "10 06:00",
         "2030-01-10T08:00:00Z": "10 08:00",
         "2030-01-10T08:00-01:00": "10 09:00",
-        "Jan 10, 2030 12:05 AM": "09 22:05",
     }
     assert {text: f"{parse_moment(text, NOW):%d %H:%M}" for text in expected} == expected
 
@@ -57,20 +55,21 @@ def test_every_form_is_understood(local_zone):
         "Tue Jan 15 14:04:05 UTC 2030",  # date
         "Tue Jan 15 22:04:05 CST 2030",
         "Tue Jan 15 17:04:05 +03 2030",
+        "Tue Jan 15 19:49:05 +0545 2030",
+        "Tue Jan 15 09:04:05 AM EST 2030",
+        "Tue 15 Jan 14:04:05 GMT 2030",
         "Tue 15 Jan 2030 03:04:05\N{NARROW NO-BREAK SPACE}PM CET",
         "Tue, 15 Jan 2030 06:04:05 -0800 (PST)",  # mail
         "Tue, 15 Jan 2030 14:04:05 GMT",
         "2030-01-15 15:04:05.000000001 +0100 CET m=+0.012",  # Go
         "2030-01-15 17:04:05 +0300 +03",
         "2030/01/15 22:04:05",
-        "Tue Jan 15 2030 15:04:05 GMT+0100 (Central European Standard Time)",  # JavaScript
-        "15/Jan/2030:14:04:05 +0000",  # a web server's log
+        "2030/01/15 22:04:05.000000",
+        "15 Jan 2030 14:04:05 +0000",
+        "2030-01-15T15:04:05,000000000+01:00",  # date -Ins
         "2030-01-15 14:04:05 UTC",
         "2030-01-15t14:04:05z",
         "20300115T140405Z",
-        "15.01.2030 15:04:05 Europe/Berlin",
-        "1/15/2030, 9:04:05 AM EST",
-        "January 15th, 2030 14:04:05 utc",
         "@1894716245",
         "1894716245000",
     ],
@@ -82,7 +81,11 @@ def test_a_date_is_read_as_other_programs_print_it(text, local_zone):
 
 @pytest.mark.parametrize(
     "text",
-    ["", "5", "2030", "-2h", "1M", "2030-02-30", "9" * 12 + "w", "@" + "9" * 12, "13:00 PM", "UTC"],
+    [
+        *("", "5", "2030", "-2h", "1M", "2030-02-30", "9" * 12 + "w", "@" + "9" * 12, "13:00 PM"),
+        *("UTC", "Tue", ",", "01/02/2030", "10/11/12", "Jan 15 14:04:05", "yesterday 2pm"),
+        *("2030-01-15 14:00 Europe/Berlin", "2030-01-15 14:00 UTC+1", "2030-01-15T14:00Z CET"),
+    ],
 )
 def test_anything_else_is_refused(text):
     with pytest.raises(ValueError, match="is not a valid time"):
@@ -92,16 +95,11 @@ def test_anything_else_is_refused(text):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("01/02/2030", "ambiguous; write 2030-01-02 or 2030-02-01"),
-        ("10/11/12", "no four-digit year"),
-        ("Jan 15 14:04:05", "no four-digit year"),
         ("2030-01-15 14:00 IST", "zone 'IST', which is ambiguous"),
         ("2030-01-15 14:00 CST", "zone 'CST', which is ambiguous"),
-        ("2030-01-15 14:00 Europe/Nowhere", "zone 'Europe/Nowhere'"),
         ("Mon Jan 15 14:04:05 2030", "which is a Tuesday"),
         ("2030-10-27 02:30", r"showed it twice .* \+0200 or \+0100"),
         ("2030-03-31T02:30", "skipped by the clocks"),
-        ("2030-11-03 01:30 America/New_York", "-0400 or -0500"),
     ],
 )
 def test_a_time_with_two_meanings_is_refused_by_name(text, cause, local_zone):
