@@ -12,12 +12,12 @@ import contextlib
 import logging
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.storage.limits import GIB, MIB
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.machine import MemoryLimits, usable_cores
+from quorepo.storage.processes.process_tree import children, descendants
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ async def guard_memory(limits: MemoryLimits, workers: int) -> None:
 
 async def _kill_largest_job(limits: MemoryLimits) -> None:
     # The supervisor's own children are the node's main processes, and the workers' template.
-    jobs = [pid for child in _children(os.getpid()) for pid in _descendants(child)]
+    jobs = [pid for child in children(os.getpid()) for pid in descendants(child)]
     size, pid = max(((_private_bytes(pid), pid) for pid in jobs), default=(0, 0))
     if not size or (size < _VICTIM_BYTES_MIN and limits.free_bytes() > _URGENT_BYTES):
         await asyncio.sleep(_AFTER_SEARCH_S)
@@ -55,18 +55,6 @@ async def _kill_largest_job(limits: MemoryLimits) -> None:
     floor = limits.free_bytes() - _VICTIM_BYTES_MIN // 4
     while floor < limits.free_bytes() < 0 and _is_alive(pid):  # noqa: ASYNC110
         await asyncio.sleep(_PAUSE_S_MIN)
-
-
-def _children(pid: int) -> Iterator[int]:
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            yield from map(int, _words(f"{thread}/children"))
-
-
-def _descendants(pid: int) -> Iterator[int]:
-    for child in _children(pid):
-        yield child
-        yield from _descendants(child)
 
 
 def _private_bytes(pid: int) -> int:

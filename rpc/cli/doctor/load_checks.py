@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
+from quorepo.storage.processes.process_tree import children
 
 _SAMPLE_S = 1.0
 _SATURATED_CORES = 0.8  # as in the alert QuorepoEdgeSaturated
@@ -47,9 +48,9 @@ def check_edge_load(machine: Machine) -> Iterator[Finding]:
 def _sibling_commands(pid: int) -> dict[int, list[bytes]]:
     """Returns the command line of each child of this process's parent."""
     parent, commands = _stat(pid)[1], {}
-    for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
+    for child in children(int(parent)):
         with contextlib.suppress(OSError):  # it has just ended
-            commands[int(child)] = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
+            commands[child] = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
     return commands
 
 

@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 
 from quorepo.storage.processes.hangs import hung_kills
 from quorepo.storage.processes.log_relay import dropped_lines
+from quorepo.storage.processes.process_tree import children, descendants
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -141,10 +142,10 @@ class ProcessMetrics(Collector):
 def node_pids() -> dict[str, list[int]]:
     """Maps each part of this node to the id of its process, followed by those of its workers."""
     supervisor = os.getppid()
-    pids = {"edge": [os.getpid(), *_descendants(os.getpid())]}
-    for pid in _children(supervisor):
+    pids = {"edge": [os.getpid(), *descendants(os.getpid())]}
+    for pid in children(supervisor):
         if (name := _main_module(pid)) not in ("", "edge"):
-            pids |= {"supervisor": [supervisor], name: [pid, *_descendants(pid)]}
+            pids |= {"supervisor": [supervisor], name: [pid, *descendants(pid)]}
     return pids
 
 
@@ -156,21 +157,6 @@ def _main_module(pid: int) -> str:
         return ""
     name = next((_MAIN_MODULES[a] for a in arguments if a in _MAIN_MODULES), "")
     return arguments[arguments.index(b"--name") + 1].decode() if name == "front" else name
-
-
-def _children(pid: int) -> list[int]:
-    found: list[int] = []
-    with contextlib.suppress(OSError):  # it, or one of its threads, has just ended
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            listed = Path(f"/proc/{pid}/task/{thread}/children").read_text()
-            found += [int(child) for child in listed.split()]
-    return found
-
-
-def _descendants(pid: int) -> Iterator[int]:
-    for child in _children(pid):
-        yield child
-        yield from _descendants(child)
 
 
 def _open_files_max(folder: str) -> float:
