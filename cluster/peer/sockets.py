@@ -11,6 +11,7 @@ import errno
 import socket
 from collections.abc import Sequence
 
+_NEXT_ADDRESS_S = 0.25
 _NO_SUCH_FAMILY = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
@@ -51,28 +52,18 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
 
 
 async def connect(ips: Sequence[str], port: int, timeout_s: float) -> socket.socket:
-    """Connects to the first IP address that answers. Each gets its share of the time.
+    """Connects to the first IP address that answers. The attempts overlap, as in RFC 8305.
 
-    Raises OSError, the last address's. A TimeoutError is one.
+    Raises OSError. A TimeoutError is one.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    failure = OSError(errno.EADDRNOTAVAIL, "no address to connect to")
-    for tried, ip in enumerate(ips):
-        try:
-            async with asyncio.timeout((deadline - loop.time()) / (len(ips) - tried)):
-                return await _connect_to(ip, port)
-        except OSError as error:
-            failure = error
-    raise failure
+    from aiohappyeyeballs import start_connection  # most importers of this module only listen
 
+    if not ips:
+        raise OSError(errno.EADDRNOTAVAIL, "no address to connect to")
 
-async def _connect_to(ip: str, port: int) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
-    try:
-        made.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(made, (ip, port))
-    except BaseException:
-        made.close()
-        raise
-    return made
+    addresses = [
+        (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port))
+        for ip in ips
+    ]
+    async with asyncio.timeout(timeout_s):
+        return await start_connection(addresses, happy_eyeballs_delay=_NEXT_ADDRESS_S)
