@@ -1,7 +1,8 @@
 """Opens a TCP connection to the first of a host's addresses that answers. Standard library only.
 
 `socket.create_connection` waits its whole timeout for each silent address. Here the attempts
-overlap, as in RFC 8305 ("Happy Eyeballs"). aiohttp, gRPC and obstore have their own ways.
+overlap, as in RFC 8305 ("Happy Eyeballs"). aiohappyeyeballs does that only in an event loop, and
+these callers block. aiohttp, gRPC and obstore have their own ways.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 
 _NEXT_ADDRESS_S = 0.25
 _PENDING_MAX = 8  # a name that a user gave may have any number of addresses
+_WINDOWS_ERRORS: dict[int, str] = getattr(socket, "errorTab", {})  # `os.strerror` lacks these
 
 
 def resolve(host: str, port: int) -> list[Any]:
@@ -90,5 +92,5 @@ def _take_finished(pending: list[socket.socket], wait_s: float) -> socket.socket
     pending.remove(finished)
     if code := finished.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
         finished.close()
-        raise OSError(code, os.strerror(code))
+        raise OSError(code, _WINDOWS_ERRORS.get(code) or os.strerror(code))
     return finished

@@ -5,8 +5,7 @@ Must not know what the objects mean. The calls block.
 
 from __future__ import annotations
 
-import contextlib
-import http.client
+import http
 import json
 import os
 import ssl
@@ -45,6 +44,8 @@ def update(resource: str, changed: dict[str, Any]) -> bool:
 def _call(
     method: str, resource: str, name: str, body: bytes | None, none_at: http.HTTPStatus
 ) -> dict[str, Any] | None:
+    from quorepo.rpc.common.http_requests import send_request
+
     failed = f"{method} of {resource}/{name} at the Kubernetes API failed"
     host, port = (os.environ.get(f"KUBERNETES_SERVICE_{part}") for part in ("HOST", "PORT"))
     if not host or not port:
@@ -59,14 +60,14 @@ def _call(
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.sslsocket_class = IsolatedSocket
         tls.load_verify_locations(SERVICE_ACCOUNT / "ca.crt")
-        connection = http.client.HTTPSConnection(host, int(port), timeout=_TIMEOUT_S, context=tls)
-        with contextlib.closing(connection):
-            path = f"/{_GROUPS[resource]}/namespaces/{namespace}/{resource}/{quote(name, safe='')}"
-            headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-            connection.request(method, path, body, headers)
-            response = connection.getresponse()
-            status, content = response.status, response.read()
-    except (OSError, ValueError, http.client.HTTPException) as error:
+
+        server = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        path = f"/{_GROUPS[resource]}/namespaces/{namespace}/{resource}/{quote(name, safe='')}"
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        status, content = send_request(
+            method, f"https://{server}{path}", body, headers=headers, tls=tls, timeout_s=_TIMEOUT_S
+        )
+    except (OSError, ValueError) as error:
         raise Unavailable(f"{failed}: {error}") from error
     try:
         answer = json.loads(content)

@@ -8,7 +8,6 @@ the name.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import functools
 import http.client
@@ -17,7 +16,7 @@ import os
 import socket
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import urlsplit
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
@@ -26,6 +25,7 @@ from urllib3.exceptions import HTTPError
 
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.connecting import connect_to_first, resolve
+from quorepo.rpc.common.http_requests import proxy_headers
 from quorepo.storage.processes.external_calls import DNS, waiting_for
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
@@ -107,14 +107,6 @@ def _authority(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _proxy_headers(proxy_url: str) -> dict[str, str]:
-    proxy = urlsplit(proxy_url)
-    if proxy.username is None:
-        return {}
-    account = unquote_to_bytes(f"{proxy.username}:{proxy.password or ''}")
-    return {"Proxy-Authorization": f"Basic {base64.b64encode(account).decode()}"}
-
-
 def _to_proxy(proxy_url: str, timeout_s: float | None, target: str = "") -> socket.socket:
     """A connection to the proxy; with `target`, a tunnel through it. Raises ProxyFailed."""
     proxy = urlsplit(proxy_url)
@@ -127,7 +119,7 @@ def _to_proxy(proxy_url: str, timeout_s: float | None, target: str = "") -> sock
         if not target:
             return made
         # `set_tunnel` does not report the proxy's status.
-        connection.request("CONNECT", target, headers={"Host": target, **_proxy_headers(proxy_url)})
+        connection.request("CONNECT", target, headers={"Host": target, **proxy_headers(proxy_url)})
         with http.client.HTTPResponse(made, method="CONNECT") as answer:
             answer.begin()
         if answer.status == http.HTTPStatus.OK:
@@ -182,7 +174,7 @@ class _CheckedHttp(_Checked, HTTPConnection):
         super().putrequest(method, f"http://{self._targets()[0]}{url}", True, skip_accept_encoding)
         if not skip_host:
             self.putheader("Host", _authority(self.host, self.port).removesuffix(":80"))
-        for name, value in _proxy_headers(self.proxy_url).items():
+        for name, value in proxy_headers(self.proxy_url).items():
             self.putheader(name, value)
 
 

@@ -6,18 +6,14 @@ Every text passes `Scrubber` before it is written.
 from __future__ import annotations
 
 import functools
-import http.client
 import io
 import json
 import os
 import platform
 import re
-import ssl
 import tarfile
 import time
-import urllib.error
 import urllib.parse
-import urllib.request
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,7 +24,6 @@ import click
 from quorepo.rpc.cli.common.archive_kinds import kind_of
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure, ReadCommand
-from quorepo.rpc.cli.common.http_json import HttpsHandler
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.platforms import require_linux
@@ -143,7 +138,7 @@ class _Bundle:
 
         try:
             answer = query()
-        except (Failure, QuorepoError, OSError, ValueError, http.client.HTTPException) as error:
+        except (Failure, QuorepoError, OSError, ValueError) as error:
             text = error.message if isinstance(error, Failure) else str(error)
             self.problems[name] = self._scrubber.clean(text)
             return None
@@ -221,43 +216,40 @@ def _add_profiles(bundle: _Bundle, settings: Settings, nodes: list[str]) -> None
             bundle.ask(f"profiles/{node}.speedscope.json", taken.result)
 
 
-class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """Refuses HTTP redirects, so that the token goes only to the node's own metrics URL."""
-
-    def redirect_request(self, *_args: Any, **_kwargs: Any) -> None:
-        return None
-
-
 def _metrics(settings: Settings, url: str, *, same_machine: bool) -> str:
     """A node's metrics. The token is sent over TLS only; without TLS a node requires no token.
 
     Args:
         same_machine: the node runs on this machine, so its loopback is ours.
     """
+    from quorepo.rpc.common.http_requests import send_request
+
     parts = urllib.parse.urlsplit(url)
     on_loopback = is_loopback(parts.hostname or "")
     if on_loopback and not same_machine:
         raise ValueError(
             f"{url} is reachable only from the node's own machine: make a bundle there"
         )
-    request = urllib.request.Request(url)  # noqa: S310 - the scheme is looked at below
-    context: ssl.SSLContext | None = None
+
+    tls, headers = None, {}
     if parts.scheme == "https":
-        context = client_context(ca_pem=settings.ca_pem())
-        request.add_header("Authorization", f"Bearer {settings.token()}")
+        tls = client_context(ca_pem=settings.ca_pem())
+        headers["Authorization"] = f"Bearer {settings.token()}"
     elif parts.scheme != "http" or not on_loopback:
         raise ValueError(f"{url} was skipped because it does not use TLS")
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}),
-        HttpsHandler(context=context),
-        _NoRedirects(),
+
+    # No redirect is followed, so the token goes only to the node's own URL.
+    status, content = send_request(
+        "GET",
+        url,
+        headers=headers,
+        tls=tls,
+        timeout_s=_METRICS_TIMEOUT_S,
+        bytes_max=_METRICS_BYTES_MAX,
     )
-    try:
-        with opener.open(request, timeout=_METRICS_TIMEOUT_S) as response:
-            return str(response.read(_METRICS_BYTES_MAX).decode(errors="replace"))
-    except urllib.error.HTTPError as error:
-        error.close()  # it is the response, too
-        raise
+    if status != 200:
+        raise OSError(f"{url} answered HTTP {status}")
+    return content.decode(errors="replace")
 
 
 def _configuration(config: str) -> Any:

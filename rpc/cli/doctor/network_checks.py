@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import email.utils
-import http.client
 import ipaddress
 import socket
 import sqlite3
@@ -176,7 +175,7 @@ def _check_advertised_url(machine: Machine) -> Finding:
     return Finding(10, "warning", f"{problem.what}, and never has", problem.next_step)
 
 
-def _connect(address: tuple[str, int], timeout_s: float, *_: object) -> socket.socket:
+def _connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
     """Like `socket.create_connection`, but does not wait for a silent address."""
     return connect_to_first(resolve(*address), timeout_s)
 
@@ -397,7 +396,7 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
     def ask(other: Other) -> Finding:
         try:
             skew = _skew_s(machine, other.http)
-        except (OSError, ValueError, http.client.HTTPException) as error:
+        except (OSError, ValueError) as error:
             return Finding(
                 13,
                 "skipped",
@@ -417,27 +416,22 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
 
 def _skew_s(machine: Machine, url: str) -> float:
     """Seconds that the other clock is ahead of ours."""
-    parts = urllib.parse.urlsplit(url)
-    host, port = parts.hostname or "", parts.port
-    connection: http.client.HTTPConnection
-    if parts.scheme == "https":
+    from quorepo.rpc.common.http_requests import connection_to
+
+    context = None
+    if urllib.parse.urlsplit(url).scheme == "https":
         # Either node may be behind a proxy, so the other's CA need not be that of our listener.
         context = client_context(ca_pem=read_ca_file(machine.config.cluster.tls.ca_file))
         context.load_default_certs()
         if (tls := machine.config.http.tls) and tls.ca_file:
             context.load_verify_locations(cadata=read_ca_file(tls.ca_file).decode())
-        connection = http.client.HTTPSConnection(
-            host, port, timeout=machine.timeout_s, context=context
-        )
-    else:
-        connection = http.client.HTTPConnection(host, port, timeout=machine.timeout_s)
-    connection._create_connection = _connect  # type: ignore[attr-defined]
 
-    with contextlib.closing(connection):
-        connection.connect()  # first, or a slow lookup would count as skew
+    # The connection is made first, or a slow lookup would count as skew.
+    with connection_to(url, context, machine.timeout_s) as connection:
         before = time.time()
-        connection.request("GET", "/")
-        date = connection.getresponse().getheader("Date")
+        connection.request("GET", "/", preload_content=False)
+        with connection.getresponse() as response:
+            date = response.headers.get("Date")
         middle = (before + time.time()) / 2
     if date is None:
         raise ValueError("no Date header")

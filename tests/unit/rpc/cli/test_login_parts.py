@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import select
 import socket
 import ssl
 import subprocess
@@ -34,6 +35,7 @@ from quorepo.rpc.cli.common.saved_login import (
 )
 from quorepo.rpc.cli.login import api_access, command, discovery, git_config, git_helper
 from quorepo.rpc.cli.login.api_access import api_options
+from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.tokens import LOGIN_PATH
 from quorepo.storage.errors import StorageFull
 
@@ -329,6 +331,44 @@ def test_a_names_refused_and_silent_addresses_are_passed_over(serve, monkeypatch
         silent.accept()[0].close()
         with pytest.raises(BlockingIOError):  # it was tried only once
             silent.accept()
+
+
+def test_a_login_uses_the_environments_proxy_unless_the_host_is_exempt(serve, monkeypatch):
+    server, tunnels = serve(authority()), []
+    describe(server)
+
+    def tunnel(self):
+        tunnels.append((self.path, self.headers["Proxy-Authorization"]))
+        self.send_response_only(200)
+        self.end_headers()
+        with socket.create_connection(server.server_address) as far:
+            other = {far: self.connection, self.connection: far}
+            with contextlib.suppress(ConnectionError):
+                while piece := (ready := select.select(other, [], [])[0][0]).recv(65536):
+                    other[ready].sendall(piece)
+
+    proxy = serve()
+    monkeypatch.setattr(proxy.RequestHandlerClass, "do_CONNECT", tunnel, raising=False)
+    monkeypatch.setattr(http_json, "is_loopback", lambda _: False)
+    monkeypatch.setenv("https_proxy", f"ann:p%40ss@127.0.0.1:{proxy.server_port}")
+    tls = client_context(ca_pem=authority().certificate_pem)
+    for exempt in ("other.test", "127.0.0.1"):
+        monkeypatch.setenv("no_proxy", exempt)
+        assert http_json.request_json(server.url + LOGIN_PATH, tls=tls)[1]["api_address"] == "n:1"
+        assert tunnels == [(f"127.0.0.1:{server.server_port}", "Basic YW5uOnBAc3M=")]
+
+
+def test_a_post_to_the_provider_has_the_type_of_a_form(serve, monkeypatch):
+    server, types = serve(), []
+    server.answers = {"/token?tenant=a": [(200, {})]}
+
+    def note_type(self):
+        types.append(self.headers["Content-Type"])
+        self.do_GET()
+
+    monkeypatch.setattr(server.RequestHandlerClass, "do_POST", note_type)
+    oidc.post(f"{server.url}/token?tenant=a", "client")
+    assert types == ["application/x-www-form-urlencoded"]
 
 
 def test_a_logins_calls_stay_with_one_node_until_it_fails(tmp_path):
