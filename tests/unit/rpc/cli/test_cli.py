@@ -248,6 +248,7 @@ def test_an_interrupt_ends_with_130(monkeypatch: pytest.MonkeyPatch) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(cli_main.root, "main", interrupted)
+    monkeypatch.setattr(cli_main, "buffer_output", lambda: None)  # it would close pytest's capture
     with pytest.raises(SystemExit) as caught:
         cli_main.main()
     assert caught.value.code == 130
