@@ -371,14 +371,9 @@ def check_open_files(machine: Machine) -> Iterator[Finding]:
 
 def _limit_of(process: int) -> int | None:
     try:
-        text = Path(f"/proc/{process}/limits").read_text(encoding="ascii", errors="replace")
+        return resource.prlimit(process, resource.RLIMIT_NOFILE)[0]
     except OSError:
         return None
-    for line in text.splitlines():
-        if line.startswith("Max open files"):
-            value = line.split()[3]
-            return resource.RLIM_INFINITY if value == "unlimited" else int(value)
-    return None
 
 
 def _existing(path: Path) -> Path:

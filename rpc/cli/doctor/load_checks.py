@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import threading
-import time
 from collections.abc import Iterator
-from pathlib import Path
+
+import psutil
 
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.storage.processes.process_tree import children
@@ -20,14 +18,14 @@ def check_edge_load(machine: Machine) -> Iterator[Finding]:
     """Measures the edge's CPU use, and suggests fronts if the edge is saturated."""
     try:
         commands = _sibling_commands(machine.core_pid) if machine.core_pid else {}
-        edges = [pid for pid, words in commands.items() if b"quorepo.rpc.node.edge_main" in words]
+        edges = [pid for pid, words in commands.items() if "quorepo.rpc.node.edge_main" in words]
         cores = _cores_used(edges[0]) if edges else None
-    except OSError:  # the process has ended, or is hidden from this user or container
+    except psutil.Error, OSError:  # the process has ended, or is hidden from this user or container
         cores = None
     if cores is None:
         yield Finding(18, "skipped", "no running edge found", "run doctor while the node is busy")
         return
-    fronts = sum(b"quorepo.rpc.node.front_main" in words for words in commands.values())
+    fronts = sum("quorepo.rpc.node.front_main" in words for words in commands.values())
     what = f"the edge uses {cores:.0%} of a core; fronts: {fronts}"
     if cores < _SATURATED_CORES:
         yield Finding(18, "ok", what)
@@ -45,24 +43,14 @@ def check_edge_load(machine: Machine) -> Iterator[Finding]:
     yield Finding(18, "info", f"saturated: {what}", step)
 
 
-def _sibling_commands(pid: int) -> dict[int, list[bytes]]:
+def _sibling_commands(pid: int) -> dict[int, list[str]]:
     """Returns the command line of each child of this process's parent."""
-    parent, commands = _stat(pid)[1], {}
-    for child in children(int(parent)):
-        with contextlib.suppress(OSError):  # it has just ended
-            commands[child] = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
+    commands = {}
+    for child in children(psutil.Process(pid).ppid()):
+        with contextlib.suppress(psutil.NoSuchProcess):  # it has just ended
+            commands[child] = psutil.Process(child).cmdline()
     return commands
 
 
 def _cores_used(pid: int) -> float:
-    def cpu_s() -> float:
-        return sum(map(int, _stat(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
-
-    before, began = cpu_s(), time.monotonic()
-    threading.Event().wait(_SAMPLE_S)
-    return (cpu_s() - before) / (time.monotonic() - began)
-
-
-def _stat(pid: int) -> list[str]:
-    """Returns the fields of proc_pid_stat(5), from the third on."""
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return psutil.Process(pid).cpu_percent(_SAMPLE_S) / 100

@@ -13,7 +13,6 @@ import dataclasses
 import os
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -23,38 +22,41 @@ from quorepo.storage.processes.hangs import hung_kills
 from quorepo.storage.processes.log_relay import dropped_lines
 from quorepo.storage.processes.process_tree import children, descendants
 
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _MAIN_MODULES = {
-    f"quorepo.rpc.node.{name}_main".encode(): name for name in ("core", "edge", "archiver", "front")
-} | {b"quorepo.storage.worker_template": "template"}
+    f"quorepo.rpc.node.{name}_main": name for name in ("core", "edge", "archiver", "front")
+} | {"quorepo.storage.worker_template": "template"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Process:
-    """The CPU time, memory and open files of one process at one moment (proc(5))."""
+    """The CPU time, memory and open files of one process at one moment."""
 
     cpu_s: float
     ended_children_cpu_s: float
     started_s: float  # Unix time
     memory_bytes: int
     open_files: int
-    open_files_max: float
+    open_files_max: int
 
     @classmethod
     def read(cls, pid: int) -> Process:
-        """Reads a process's resource usage from /proc. Raises OSError if the process has ended."""
-        folder = f"/proc/{pid}"
-        values = Path(f"{folder}/stat").read_text().rpartition(")")[2].split()  # from field 3 on
-        own, system, children, children_system = (int(ticks) for ticks in values[11:15])
-        return cls(
-            cpu_s=(own + system) / _TICKS_PER_S,
-            ended_children_cpu_s=(children + children_system) / _TICKS_PER_S,
-            started_s=_boot_time_s() + int(values[19]) / _TICKS_PER_S,
-            memory_bytes=int(values[21]) * _PAGE_BYTES,
-            open_files=len(os.listdir(f"{folder}/fd")),
-            open_files_max=_open_files_max(folder),
-        )
+        """Reads a process's resource usage. Raises OSError if the process has ended."""
+        import psutil  # not at the edge's start
+
+        try:
+            process = psutil.Process(pid)
+            with process.oneshot():
+                times = process.cpu_times()
+                return cls(
+                    cpu_s=times.user + times.system,
+                    ended_children_cpu_s=times.children_user + times.children_system,
+                    started_s=process.create_time(),
+                    memory_bytes=process.memory_info().rss,
+                    open_files=process.num_fds(),
+                    open_files_max=process.rlimit(psutil.RLIMIT_NOFILE)[0],
+                )
+        except psutil.Error as error:
+            raise OSError(str(error)) from error
 
 
 class ProcessMetrics(Collector):
@@ -151,24 +153,11 @@ def node_pids() -> dict[str, list[int]]:
 
 def _main_module(pid: int) -> str:
     """Returns the name of the part of a node that a process runs; empty for any other process."""
+    import psutil  # not at the edge's start
+
     try:
-        arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:  # it has just ended
+        arguments = psutil.Process(pid).cmdline()
+    except psutil.Error, OSError:  # it has just ended
         return ""
     name = next((_MAIN_MODULES[a] for a in arguments if a in _MAIN_MODULES), "")
-    return arguments[arguments.index(b"--name") + 1].decode() if name == "front" else name
-
-
-def _open_files_max(folder: str) -> float:
-    for line in Path(f"{folder}/limits").read_text().splitlines():
-        if line.startswith("Max open files"):
-            soft = line.split()[3]
-            return float("inf") if soft == "unlimited" else float(soft)
-    raise OSError(f"{folder}/limits has no line of open files")
-
-
-def _boot_time_s() -> int:
-    for line in Path("/proc/stat").read_text().splitlines():
-        if line.startswith("btime "):
-            return int(line.split()[1])
-    raise OSError("/proc/stat has no boot time")
+    return arguments[arguments.index("--name") + 1] if name == "front" else name
