@@ -72,7 +72,7 @@ def described(value: Any, *, is_made_by_users: bool = True) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for name in sorted(names):
         member = getattr(value, name, None)  # a field without a default is in no class
-        if inspect.isroutine(member):
+        if inspect.isroutine(member) and callable(member):  # any descriptor counts as a routine
             if is_ours(member):
                 members[name] = call(member)
         else:
