@@ -63,8 +63,8 @@ class Appending:
     # ---- taking entries
 
     def handle_idle_heartbeat(self, node: Node, message: AppendEntries) -> bool:
-        """Handles a heartbeat that changes nothing, as a fast path around `RaftGroup.turn`; returns
-        False for any other append.
+        """Handles a leader's heartbeat that changes nothing, without running the group's full Raft
+        loop; returns False for any other AppendEntries.
 
         Such a heartbeat need not wait for the journal.
         """
@@ -92,6 +92,9 @@ class Appending:
         return True
 
     def on_append_entries(self, node: Node, message: AppendEntries) -> None:
+        """Handles a leader's AppendEntries: appends its entries if the logs match, or rejects
+        it.
+        """
         engine = self._engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
@@ -274,13 +277,15 @@ class Appending:
         self._engine.gate.want(self._engine.group, needs, node.id)
 
     def packs_wake_at(self) -> float:
-        """Returns when `check_packs` must retry fetching the missing packs; infinite if none are
-        missing.
+        """Returns when to retry fetching the packs that the next log entry needs before it can be
+        appended; infinite if none are missing.
         """
         return self._held_back.retry_at if self._held_back is not None else math.inf
 
     def check_packs(self, *, arrived: bool = False) -> None:
-        """Notifies the leader once the missing packs are here, or retries the fetch when due."""
+        """Asks the leader to resend a log entry that was waiting for its packs, once they are on
+        this disk; until then, retries the fetch when due.
+        """
         engine = self._engine
         held = self._held_back
         if held is None or not (arrived or engine.now >= held.retry_at):
@@ -331,7 +336,10 @@ class Appending:
         self._queue_reply(node, True, index + 1, index)
 
     def send_replies(self) -> None:
-        """Sends the queued replies. The journal must be synced first (Raft 5.3, defect D1)."""
+        """Sends this follower's queued replies to AppendEntries.
+
+        The journal must be synced first (Raft 5.3, defect D1).
+        """
         replies, self._replies = self._replies, []
         for node, reply in replies:
             # A reply of an older term would speak for a log that a newer leader may have changed.

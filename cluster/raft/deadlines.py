@@ -58,6 +58,7 @@ class Deadlines:
         self._compact_at = _COMPACT_ABOVE
 
     def add(self, wait: Wait[Any]) -> None:
+        """Registers a pending request, so that it times out at its deadline."""
         heapq.heappush(self._heap, (wait.deadline, next(self._order), wait))
         if len(self._heap) > self._compact_at:
             # Most waits end long before their deadline; the heap must not grow with the rate.

@@ -110,7 +110,9 @@ class Elections:
         return math.inf if self._engine.is_leader else self._campaigns_at()
 
     def decide_election(self) -> None:
-        """Starts a pre-vote if it is due, and decides whether the next tick starts an election."""
+        """Starts a pre-vote if it is due, and decides whether pysyncobj's next tick starts an
+        election.
+        """
         engine = self._engine
         engine.may_be_elected = False
         at = math.inf if engine.is_leader else self._campaigns_at()
@@ -234,6 +236,7 @@ class Elections:
             self.step_down(message["term"])
 
     def on_pre_vote(self, node: Node, message: PreVote) -> None:
+        """Grants a peer's pre-vote if this replica would vote for it in an election."""
         engine = self._engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
@@ -258,6 +261,7 @@ class Elections:
         return theirs >= (self._engine.log.last_term, self._engine.log.last_index)
 
     def on_pre_vote_granted(self, node: Node, message: PreVoteGranted) -> None:
+        """Counts a peer's pre-vote for this replica."""
         if self._pre_votes is not None and message["term"] == self._engine.current_term:
             self._pre_votes.add(node)
             self._count_pre_votes()
@@ -289,7 +293,10 @@ class Elections:
         engine.send(node, {"type": "vote_granted", "term": engine.current_term})
 
     def on_vote_granted(self, node: Node, message: VoteGranted) -> None:
-        """Counts distinct voters of the configuration in force; pysyncobj counts answers."""
+        """Counts a peer's vote for this candidate, which becomes leader once it has a majority.
+
+        It counts distinct voters of the configuration in force, whereas pysyncobj counts answers.
+        """
         engine = self._engine
         self._promises.note_term_of(node, message["term"])
         if not engine.is_candidate or message["term"] != engine.current_term:

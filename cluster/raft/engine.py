@@ -90,6 +90,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
         self._carry = carry
 
     def send(self, node: Node, message: RequestVote | TimeoutNow) -> bool:
+        """Sends a message from pysyncobj to a peer, through the Raft host."""
         return self._carry(node, message)
 
     def destroy(self) -> None:
@@ -229,7 +230,10 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- pysyncobj's term, state, peers and queue
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Stores term and vote in the vote file; they are durable on return (defect D1)."""
+        """Stores the Raft term and this replica's vote in the vote file; durable on return.
+
+        This fixes pysyncobj's defect D1.
+        """
         self._SyncObj__setCurrentTerm(term, vote)
 
     def set_state(self, state: int) -> None:
@@ -245,6 +249,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.state == CANDIDATE
 
     def set_peers(self, voters: set[Node], learners: set[Node]) -> None:
+        """Tells pysyncobj which other replicas are voters, and which are learners."""
         self.other_voters = voters
         self._SyncObj__readonlyNodes = learners
 
@@ -257,7 +262,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._applyCommand(payload, callback, kind)
 
     def has_commands(self) -> bool:
-        """Returns whether the queue holds a command."""
+        """Returns whether any proposed command is waiting in pysyncobj's queue."""
         return bool(self._SyncObj__commandsQueue._FastQueue__queue)
 
     def next_command(self) -> tuple[bytes, Any]:
@@ -314,7 +319,9 @@ class Engine(SyncObj):  # type: ignore[misc]
         }
 
     def is_heard(self, node: Node) -> bool:
-        """Returns whether `node` has acknowledged this leader within the fallback timeout."""
+        """Returns whether `node` has answered this leader within `leader_fallback_timeout_s`, the
+        time after which a leader without a majority steps down.
+        """
         heard_since = self.now - self.config.leader_fallback_timeout_s
         return self.heard_at.get(node, _PASSED) > heard_since
 

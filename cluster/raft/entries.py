@@ -75,7 +75,7 @@ def check_entry(index: int, data: bytes) -> None:
 
 
 def is_command(data: bytes) -> bool:
-    """Returns whether the entry is for the state machine."""
+    """Returns whether a serialized log entry holds a command for the state machine."""
     return data[0] == COMMAND
 
 

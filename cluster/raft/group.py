@@ -1,4 +1,5 @@
-"""One replica of one Raft group: its parts, and the order in which they work.
+"""Runs one replica of one Raft group, by wiring together its elections, replication, reads and
+other parts.
 
 The rules of Raft are in the parts. Each part gets `engine` and the parts that it calls as arguments
 of its constructor, so it can call only parts that stand above it in this table.
@@ -249,11 +250,15 @@ class RaftGroup:
                 assert_never(message)
 
     def submit_read(self, read: Read) -> None:
-        """Queues a local linearizable read; the caller must then call `serve_reads` or `turn`."""
+        """Queues a linearizable read on this replica.
+
+        The caller must then call `serve_reads` or `turn`.
+        """
         self.reads.submit_read(read)
         self.has_read_work = True
 
     def peer_connected(self, node: Node, now: float) -> None:
+        """Records that a peer is reachable, and resumes replication to it if this replica leads."""
         self.engine.now = now
         self.engine.connected.add(node)
         self._connection_changes += 1
@@ -262,6 +267,9 @@ class RaftGroup:
         self.replication.reprobe(node)
 
     def peer_disconnected(self, node: Node, now: float) -> None:
+        """Records that a peer is unreachable; if it was the leader, fails the proposals forwarded
+        to it and requeues the reads.
+        """
         engine = self.engine
         engine.now = now
         engine.connected.discard(node)
@@ -302,7 +310,7 @@ class RaftGroup:
         return True
 
     def serve_reads(self, now: float) -> None:
-        """Advances the pending reads, as a fast path around `turn`.
+        """Advances the pending linearizable reads, without running the group's full Raft loop.
 
         It is for a group that has had only reads since its last turn. Under load, that replaces
         half of all turns.
@@ -433,6 +441,7 @@ class RaftGroup:
             self._leader_waits.clear()
 
     def wait_for_leader(self, wait: LeaderWait) -> None:
+        """Registers a request that completes once the group has a leader, or times out."""
         self.engine.deadlines.add(wait)
         self._leader_waits = [other for other in self._leader_waits if not other.done]
         self._leader_waits.append(wait)
@@ -440,7 +449,9 @@ class RaftGroup:
     # ---- handing over the leadership
 
     def transfer(self, transfer: Transfer) -> None:
-        """Starts a transfer to `transfer.to`, or to the best successor (dissertation, 3.10)."""
+        """Starts a leadership transfer to the requested replica, or else to the best suited voter
+        (dissertation, 3.10).
+        """
         target = self._transfer_target(transfer.to)
         busy = self._transfer is not None and not self._transfer.done
         if not self.engine.is_leader or target is None or busy:
@@ -498,6 +509,7 @@ class RaftGroup:
         return self.promises.promised_by(Node(replica_id), leading=self.engine.is_leader)
 
     def role(self) -> Role:
+        """Returns this replica's Raft role: leader, candidate, follower or learner."""
         if self.engine.state == LEADER:
             return "leader"
         own = self.elections.own_replica()
@@ -506,6 +518,7 @@ class RaftGroup:
         return "candidate" if self.engine.state == CANDIDATE else "follower"
 
     def build_status(self) -> GroupStatus:
+        """Builds this replica's current view of the group: leader, term, indexes and replicas."""
         engine = self.engine
         replicas = []
         for replica in engine.history.current.replicas:

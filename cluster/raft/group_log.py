@@ -76,10 +76,11 @@ class GroupLog:
         return self._journal.durable_index(self._group)
 
     def has(self, index: int) -> bool:
+        """Returns whether the log contains an entry at `index`."""
         return self.first_index <= index <= self.last_index
 
     def term_at(self, index: int) -> int:
-        """Returns the term of an entry, without a read.
+        """Returns the term of the log entry at `index`, without reading the disk.
 
         Raises FatalError if the log lacks the entry.
         """

@@ -168,8 +168,11 @@ class RaftHost:
                 group.stop()
 
     def step(self) -> float:
-        """Handles the inbox, runs the due groups, syncs the journal and sends the messages. Returns
-        the seconds until the next step. The Raft thread or a simulator calls it."""
+        """Runs one iteration of the Raft thread: handles queued requests, runs the groups that have
+        work, syncs the journal and sends the messages.
+
+        Returns the seconds until the next step. The Raft thread or a simulator calls it.
+        """
         now = self._monotonic()
         self._inbox.take()
         due = self._due(now)
@@ -350,8 +353,11 @@ class RaftHost:
     def read_indexes(
         self, groups: Sequence[int], timeout_s: float, partial: Sequence[int] = ()
     ) -> list[Read]:
-        """Starts a read index for each group, with one message for groups that share a leader. The
-        reads of the groups in `partial` may end early, with the scopes that lag."""
+        """Starts a linearizable read in each group, with one read index request for groups that
+        share a leader.
+
+        The reads of the groups in `partial` may end early, with the scopes that lag.
+        """
         reads = Reads(groups, self._monotonic() + timeout_s, partial)
         self._inbox.post(self._submit_reads, reads, waiter=reads)
         return list(reads.by_group.values())
@@ -377,8 +383,10 @@ class RaftHost:
         return transfer.future
 
     def rank_successors(self, group: int, ranks: Mapping[str, int]) -> None:
-        """Sets the order of preference among replicas for a leadership transfer
-        (`GroupStatus.successor_ranks`).
+        """Sets which replicas are preferred as the target of a leadership transfer; the lowest
+        number is the best.
+
+        See `GroupStatus.successor_ranks`.
 
         Thread-safe.
         """

@@ -187,8 +187,8 @@ class PackGate(Protocol):
         """
 
     def scope(self, data: bytes) -> str:
-        """Returns which reads must wait for the command: a repository's id, `EVERY_SCOPE`, or ""
-        for none.
+        """Returns which reads must wait until a serialized command is applied: those of one
+        repository (its id), all (`EVERY_SCOPE`), or none ("").
 
         Called on the Raft thread.
         """

@@ -59,11 +59,13 @@ _RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that a
 
 
 def index_of(entry: LogEntry) -> int:
+    """Returns the log index of a (data, index, term) tuple."""
     _, index, _ = entry
     return index
 
 
 def term_of(entry: LogEntry) -> int:
+    """Returns the term of a (data, index, term) tuple."""
     _, _, term = entry
     return term
 
@@ -575,7 +577,9 @@ class SegmentWriter:
             self._descriptor = None
 
     def queue(self, kind: Kind, group: int, index: int, term: int, data: bytes) -> EntryLocation:
-        """Buffers a record, and returns its location after the next `write_batch`."""
+        """Buffers a journal record for the next write, and returns the file and offset that it will
+        have.
+        """
         offset = self.written_bytes + BATCH_BYTES + self.queued_bytes
         record = encode_record(self._seed, kind, group, index, term, data)
         self._queue.append(record)
@@ -635,7 +639,7 @@ class SegmentReader:
         return found
 
     def forget(self, number: int) -> None:
-        """Closes a segment that is about to be removed."""
+        """Closes the descriptor of a journal file that is about to be deleted."""
         descriptor = self._open.pop(number, None)
         if descriptor is not None:
             os.close(descriptor)

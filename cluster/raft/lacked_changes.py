@@ -58,14 +58,17 @@ class UnappliedChanges:
 
     @property
     def known_up_to(self) -> int:
-        """The index up to which every entry is either applied, or covered by a leader's list of
-        changes.
+        """The log index up to which this replica knows which repositories each entry changes,
+        because it has applied the entry or a leader has told it.
         """
         return max(self._listed_up_to, self._engine.applied_index)
 
     def add(self, changes: Mapping[str, int], up_to: int) -> None:
-        """Merges in a leader's list of each scope's last change up to index `up_to`. The list must
-        begin after an earlier value of `known_up_to`."""
+        """Records a leader's report of the last log index, up to `up_to`, at which each repository
+        changed.
+
+        The list must begin after an earlier value of `known_up_to`.
+        """
         if up_to > self._listed_up_to:
             merged = {**self._last_change, **changes}
             applied_index = self._engine.applied_index
@@ -73,8 +76,8 @@ class UnappliedChanges:
             self._listed_up_to = up_to
 
     def lag(self, index: int) -> Lag:
-        """Returns the scopes that may be stale here, because entries up to `index` are not applied
-        yet.
+        """Returns the repositories that may be stale on this replica, because it has not yet
+        applied the entries up to `index`.
         """
         applied_index = self._engine.applied_index
         scopes = [scope for scope, at in self._last_change.items() if at > applied_index]

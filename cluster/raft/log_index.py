@@ -117,7 +117,9 @@ class LogIndex:
         return 0 < self.first_index <= index <= self.last_index
 
     def accepts(self, index: int) -> bool:
-        """Returns whether an entry with this index may come next."""
+        """Returns whether an entry with this index can be appended without leaving a gap in the
+        log.
+        """
         return index >= 1 and (not self.last_index or index == self.last_index + 1)
 
     def term_at(self, index: int) -> int:

@@ -38,7 +38,7 @@ class Refusal(enum.IntEnum):
 
 
 class Header(TypedDict):
-    """The fields of every message."""
+    """The fields that all Raft messages share, such as the sender's term."""
 
     term: int  # the sender's current term, except in PreVoteGranted and Reminder
     # The sender's Unix time. It is present only in transit: `Engine.send` adds it, and

@@ -59,7 +59,9 @@ def check_installed() -> None:
 
 
 def check_source(package: Path, version: str) -> None:
-    """Checks one source folder of pysyncobj; see `check_installed`."""
+    """Verifies that the pysyncobj source in `package` has the pinned version and SHA-256 digests;
+    see `check_installed`.
+    """
     if version != PINNED_VERSION:
         raise _refusal(f"version {version} is installed")
     for name, expected in PINNED_SHA256.items():

@@ -63,7 +63,9 @@ class Promises:
         self._led_term = 0
 
     def note_leading(self) -> None:
-        """Records that this replica leads the current term, for the coming acknowledgements."""
+        """Records the term in which this replica leads, so that its followers' acknowledgements are
+        attributed to that term.
+        """
         self._led_term = self._engine.current_term
 
     def note_term_of(self, node: Node, term: int) -> None:
@@ -73,7 +75,9 @@ class Promises:
             self._promised[node] = (known or Promised()).merged_with(Promised(term=term))
 
     def note_acknowledged(self) -> None:
-        """Keeps the followers' acknowledgements when this replica stops leading."""
+        """Saves each follower's match index when this replica stops leading, so that a later
+        rollback of that follower's disk can still be detected.
+        """
         for node in self._engine.match_index:
             self._promised[node] = self.promised_by(node, leading=True)
 

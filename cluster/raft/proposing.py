@@ -127,12 +127,16 @@ class Commands:
     # ---- taking commands
 
     def submit(self, attempt: Attempt, payload: bytes, *, configuration: bool = False) -> None:
-        """Queues a proposal of this node; its outcome comes through the attempt."""
+        """Queues a command or configuration change that this node proposes; `attempt` receives the
+        outcome.
+        """
         self._engine.deadlines.add(attempt)
         self._engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
 
     def take_commands(self) -> None:
-        """Appends, forwards or refuses each queued command, up to the limit for one turn."""
+        """Appends each queued proposal to the log, forwards it to the leader or refuses it, up to a
+        limit per call.
+        """
         self.has_more_commands = False
         if not self._engine.has_commands():
             return
@@ -256,6 +260,9 @@ class Commands:
         self._engine.queue_command(COMMAND, message["data"], (node, message["forward_id"]))
 
     def on_forward_reply(self, node: Node, message: ForwardReply) -> None:
+        """Handles the leader's reply to a forwarded proposal: fails the proposal, or waits for its
+        entry to be applied.
+        """
         attempt = self._forwarded.pop(message["forward_id"], None)
         if attempt is None:
             return
@@ -285,7 +292,7 @@ class Commands:
         self._waiting[index].append((term, attempt))
 
     def forget_attempt(self, attempt: Attempt) -> None:
-        """Removes an attempt that has its outcome from the tables."""
+        """Stops tracking a proposal whose outcome has been reported."""
         if attempt.forward_id is not None:
             self._forwarded.pop(attempt.forward_id, None)
         if attempt.index is not None and attempt.index in self._waiting:
@@ -306,8 +313,8 @@ class Commands:
     # ---- apply
 
     def hand_over(self) -> None:
-        """Submits the committed, synced entries to the apply thread in order, up to the backlog's
-        limit.
+        """Submits the committed, synced entries to the apply thread in order, until its queue is
+        full.
 
         An entry is handed over once (S5): any exception here ends the process.
         """

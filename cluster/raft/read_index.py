@@ -70,12 +70,17 @@ class Read(Wait[int]):
         self.is_confirmed = False  # a leader has given its index
 
     def resolve(self, index: int, lag: Lag | None = None) -> None:
-        """Completes the read with its read index and this replica's lag, unless it is done."""
+        """Completes the read with its read index, unless it is already done; `lag` lists the
+        repositories that may still be stale on this replica.
+        """
         if not self.done:
             self.lag = lag
             self.future.set_result(index)
 
     def expire(self) -> None:
+        """Fails the read at its deadline, because no leader confirmed it or this replica is too far
+        behind.
+        """
         self._fail("this replica is too far behind" if self.is_confirmed else self.late)
 
 
@@ -87,9 +92,11 @@ class Reads:
 
     @property
     def done(self) -> bool:
+        """Whether the read has completed in every group."""
         return all(read.done for read in self.by_group.values())
 
     def stop(self) -> None:
+        """Aborts the read in every group, at shutdown."""
         for read in self.by_group.values():
             read.stop()
 
@@ -148,6 +155,7 @@ class ReadIndex:
         self._unapplied_order = itertools.count()
 
     def submit_read(self, read: Read) -> None:
+        """Queues a linearizable read, which then waits for its read index."""
         self._engine.deadlines.add(read)
         self._new_reads.append(read)
 
@@ -156,7 +164,9 @@ class ReadIndex:
         return bool(self._new_reads or self._sent or self._unapplied)
 
     def reads_wake_at(self) -> float:
-        """Returns when the next timer of `advance_reads` is due; infinite if there is none."""
+        """Returns when a read index request or a leadership ping must next be sent or retried;
+        infinite if none is pending.
+        """
         wake_at = math.inf
         if self._new_reads and not self._engine.is_leader and self._can_ask_leader():
             wake_at = self._new_reads_at
@@ -233,6 +243,9 @@ class ReadIndex:
         self._new_reads_at = -math.inf
 
     def on_read_index_reply(self, node: Node, message: ReadIndexReply) -> None:
+        """Handles the leader's read index: makes the reads wait until it is applied, or requeues
+        them if the request was refused.
+        """
         sent = self._sent.pop(message["read_id"], None)
         if sent is None:
             return
@@ -261,6 +274,9 @@ class ReadIndex:
     # ---- the leader
 
     def on_read_index_request(self, node: Node, message: ReadIndexRequest) -> None:
+        """Queues a peer's request for the read index; refuses it if this replica is not the leader
+        or has too many.
+        """
         confirms = message["term"] == self._engine.current_term
         request = ReadRequest([], node, message["read_id"], confirms, message["changes_after"])
         if self._engine.is_leader and len(self._requests) < _REQUESTS_MAX:
@@ -322,6 +338,7 @@ class ReadIndex:
             round_.ping_all_at = engine.now + engine.config.heartbeat_interval_s
 
     def on_leadership_ping(self, node: Node, message: LeadershipPing) -> None:
+        """Confirms to a leader that this replica knows no newer term, or reports the newer one."""
         engine = self._engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
@@ -396,7 +413,7 @@ class ReadIndex:
             self._new_reads.extend(request.reads)
 
     def refuse_pending_reads(self) -> None:
-        """Refuses all open requests, because this replica has stopped leading."""
+        """Refuses all pending read index requests, because this replica has stopped leading."""
         requests = [request for round_ in self._rounds.values() for request in round_.requests]
         requests += self._requests
         self._rounds.clear()
@@ -415,7 +432,7 @@ class ReadIndex:
                 heapq.heappush(self._unapplied, (index, next(self._unapplied_order), read))
 
     def release_reads(self) -> None:
-        """Resolves the reads whose index is now applied."""
+        """Completes the linearizable reads whose read index this replica has now applied."""
         while self._unapplied and self._unapplied[0][0] <= self._engine.applied_index:
             index, _, read = heapq.heappop(self._unapplied)
             read.resolve(index)

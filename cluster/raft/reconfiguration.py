@@ -125,7 +125,9 @@ class Membership:
         return [*self._replicas.values(), *(leaving.replica for leaving in self._leaving.values())]
 
     def append_configuration(self, index: int, payload: bytes) -> None:
-        """Activates a configuration that passed `why_denied` and was just appended to the log."""
+        """Activates a Raft configuration that the leader has just validated and appended to its
+        log.
+        """
         self._engine.history.append(index, log_pb2.Configuration.FromString(payload))
         self.adopt_configuration()
 

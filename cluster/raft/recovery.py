@@ -97,7 +97,7 @@ def create_segment(
     logs: dict[int, LogIndex],
     failpoint_prefix: str,
 ) -> tuple[Segment, int]:
-    """Begins a segment; durable on return.
+    """Durably creates a new journal file (a segment), which contains only its header.
 
     Returns:
         The segment and its length in bytes.
@@ -144,7 +144,10 @@ def recover(directory: Path) -> Recovered:
 
 
 def check_headers(directory: Path) -> None:
-    """Checks the header of each segment, and changes nothing. Raises OSError, and as `recover`."""
+    """Verifies the header of each journal file in `directory`, and changes nothing.
+
+    Raises OSError, and as `recover`.
+    """
     for path in directory.iterdir():
         if (number := segment_number(path.name)) is not None:
             with path.open("rb") as file:

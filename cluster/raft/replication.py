@@ -78,7 +78,9 @@ class Progress:
         self.flow = Flow.SNAPSHOT
 
     def acknowledge(self, match_index: int) -> None:
-        """Drops the appends in flight up to the acknowledged `match_index`."""
+        """Stops counting the AppendEntries up to `match_index` as in flight, because the follower
+        has acknowledged them.
+        """
         while self.inflight and self.inflight[0] <= match_index:
             self.inflight.popleft()
             self.window += 1
@@ -135,7 +137,9 @@ class Replication:
         engine.heard_at.pop(node, None)
 
     def reprobe(self, node: Node) -> None:
-        """Probes `node` again, because appends in flight to it may be lost."""
+        """Searches again for the index at which a follower's log matches the leader's, because the
+        AppendEntries in flight to it may be lost.
+        """
         engine = self._engine
         progress = self.progress.get(node)
         if progress is not None:
@@ -171,7 +175,7 @@ class Replication:
                 engine.needed_index = min(engine.needed_index, progress.needed_index)
 
     def replicate(self) -> None:
-        """Sends what is new since the last turn: entries, or the commit index."""
+        """Sends each follower the entries, or the commit index, that it has not been sent yet."""
         self.has_more_to_send = False
         for node in self.peers:
             self._send_appends(node, heartbeat=False)
@@ -298,8 +302,8 @@ class Replication:
     # ---- replies
 
     def handle_unchanged_reply(self, node: Node, message: AppendReply) -> bool:
-        """Handles a repeated heartbeat reply, as a fast path around `RaftGroup.turn`; returns False
-        for any other reply.
+        """Handles a heartbeat reply that equals the follower's previous one, without running the
+        group's full Raft loop; returns False for any other reply.
 
         If a reply equals the previous reply and no append is in flight, it only shows that the
         follower is alive.
@@ -314,6 +318,9 @@ class Replication:
         return True
 
     def on_append_reply(self, node: Node, message: AppendReply) -> None:
+        """Updates a follower's progress from its reply to AppendEntries; steps down if the reply
+        has a newer term.
+        """
         engine = self._engine
         if message["term"] > engine.current_term:
             self._elections.step_down(message["term"])

@@ -73,7 +73,7 @@ class Reverts:
         self._last_written[own.term] = own.index
 
     def agrees(self, node: Node, entry: EntryId) -> bool:
-        """Compares an entry that `node` has with the local log.
+        """Returns whether a log entry that the peer `node` has is consistent with the local log.
 
         Returns False if this log has other content under its index and term. Raises Reverted if
         this replica wrote the entry, and has forgotten it.

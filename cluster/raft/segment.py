@@ -121,10 +121,12 @@ class Record:
 
     @property
     def data_offset(self) -> int:
+        """The file offset at which the record's data begins, after its header."""
         return self.offset + RECORD_HEADER_BYTES
 
     @property
     def end(self) -> int:
+        """The file offset of the first byte after the record."""
         return self.offset + RECORD_HEADER_BYTES + self.data_bytes
 
 
@@ -224,14 +226,17 @@ def encode_record(seed: int, kind: int, group: int, index: int, term: int, data:
 
 
 def encode_batch(header: SegmentHeader, number: int, offset: int, batch_bytes: int) -> bytes:
-    """Encodes the BATCH record at `offset`, which precedes `batch_bytes` bytes of records. The
-    result is BATCH_BYTES long."""
+    """Encodes the journal record that begins one write (a batch) at `offset`, and announces the
+    `batch_bytes` bytes of records that follow.
+
+    The result is BATCH_BYTES long.
+    """
     data = _BATCH_DATA.pack(header.salt, batch_bytes)
     return encode_record(header.seed, Kind.BATCH, 0, number, offset, data)
 
 
 def decode_record(data: bytes, offset: int, seed: int) -> Record | None:
-    """Returns the record at `offset`; None when it is cut off or its checksum is wrong."""
+    """Decodes the journal record at `offset`; None if it is truncated or its checksum is wrong."""
     data_offset = offset + RECORD_HEADER_BYTES
     if data_offset > len(data):
         return None
@@ -245,7 +250,11 @@ def decode_record(data: bytes, offset: int, seed: int) -> Record | None:
 
 
 def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Record | Broken]:
-    """Yields a segment's records in order, with the BATCH records. Damage ends it with `Broken`."""
+    """Yields the records of a journal file in order, including the BATCH record that begins each
+    write.
+
+    Damage ends it with `Broken`.
+    """
     seed = header.seed
     offset = header_bytes
     number = 0

@@ -65,7 +65,7 @@ class Snapshots:
         )
 
     def compact(self, durable_index: int, keep_from: int | None, unwanted: int = 0) -> int:
-        """Drops old entries durably; returns the new first index.
+        """Durably drops old, applied entries from the Raft log, and returns its new first index.
 
         Args:
             durable_index: the state holds everything up to here, even after a power cut.
@@ -91,6 +91,9 @@ class Snapshots:
     # ---- the follower's side
 
     def on_snapshot_offer(self, node: Node, message: SnapshotOffer) -> None:
+        """Starts fetching the snapshot that the leader offers, unless this replica is installing
+        one or has already committed its index.
+        """
         engine = self._engine
         if message["term"] < engine.current_term:
             engine.send(node, {"type": "term_notice", "term": engine.current_term})
