@@ -38,11 +38,14 @@ class Changes:
 
     @property
     def number(self) -> int:
-        """The counter's value. While it stays the same, so does everything that can be read."""
+        """The value of the shared counter that rises whenever the state may have changed.
+
+        While it stays the same, so does everything that can be read.
+        """
         return self._numbers[0]
 
     def count(self) -> None:
-        """Increments the counter.
+        """Increments the shared counter that tells other processes that the state may have changed.
 
         Call it after a change and before reporting the change. Thread-safe.
         """

@@ -1,4 +1,5 @@
-"""Tracks a group's active state file in CURRENT, and switches to the next generation.
+"""Manages a group's numbered state files (generations), and the file CURRENT that names the active
+one.
 
 A state file is never overwritten. A new one (the first, or one made from a snapshot) is completed
 under a temporary name, synced, renamed to `state.<generation>.sqlite3`, and comes into force when
@@ -49,11 +50,13 @@ class Origin(enum.Enum):
 
 
 def state_path(layout: GroupLayout, generation: int) -> Path:
+    """Returns the path of a group's SQLite state file with this sequence number (generation)."""
     return layout.state_dir / f"state.{generation}.sqlite3"
 
 
 def current_generation(layout: GroupLayout) -> int | None:
-    """Returns the generation that CURRENT names; None while the group has no state on this node.
+    """Returns the sequence number (generation) of the group's active state file; None while the
+    group has no state on this node.
 
     Raises FatalError when CURRENT is damaged.
     """
@@ -78,12 +81,17 @@ def current_generation(layout: GroupLayout) -> int | None:
 
 
 def read_origin(path: Path) -> Origin | None:
-    """Returns the `Origin` with which `install` marked a state file, or None."""
+    """Returns whether an unconfirmed state file is marked as copied from a peer or as accepted by
+    the operator; None if it has no mark.
+    """
     return next((one for one in Origin if os.path.exists(f"{path}{one.value}")), None)
 
 
 def forget_origin(path: Path) -> None:
-    """Deletes a state file's `Origin` marker. If a crash brings it back, it is removed again."""
+    """Deletes the file that marks a state file as copied from a peer or accepted by the operator.
+
+    If a crash brings it back, it is removed again.
+    """
     for origin in Origin:
         Path(f"{path}{origin.value}").unlink(missing_ok=True)
 
@@ -94,7 +102,7 @@ def out_of_service_file(layout: GroupLayout) -> str:
 
 
 def refuse_out_of_service(layout: GroupLayout) -> None:
-    """Raises DamagedState if no row of the group's state may be used."""
+    """Raises DamagedState if the group's state is marked as unusable until it is repaired."""
     if os.access(out_of_service_file(layout), os.F_OK):
         raise DamagedState("it is out of service until it is repaired")
 
@@ -110,7 +118,8 @@ def check_current(layout: GroupLayout) -> None:
 
 
 def create_first(layout: GroupLayout, group: int) -> int:
-    """Makes the empty state of a group whose folder has no CURRENT; returns its generation, 1.
+    """Creates the first, empty state file of a group that has no active one, and returns its
+    sequence number (generation), 1.
 
     A crash in between is repaired here: an untouched first file is taken over. A used state file
     without CURRENT holds real data and is refused.
@@ -198,7 +207,9 @@ def _generations(layout: GroupLayout) -> list[int]:
 
 
 def remove_stale(layout: GroupLayout, generation: int) -> None:
-    """Removes state files other than `generation` (left by a switch, or by a crash before one)."""
+    """Deletes a group's state files except the one numbered `generation`; a switch to a new file,
+    or a crash before one, leaves them behind.
+    """
     for other in _generations(layout):
         if other != generation:
             _remove_database(state_path(layout, other))

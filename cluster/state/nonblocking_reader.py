@@ -67,8 +67,11 @@ class NonblockingReader:
             self._connection = None
 
     def moment(self) -> Moment | None:
-        """Returns the state's current version, or None if it cannot be read now. Reads at equal
-        versions give equal results."""
+        """Returns a value that changes whenever the group's SQLite state does; None if the state
+        cannot be read now.
+
+        Reads at equal versions give equal results.
+        """
         if self._is_closed or os.access(self._wrong_disk, os.F_OK):
             return None
         if os.access(self._out_of_service, os.F_OK):
@@ -92,7 +95,9 @@ class NonblockingReader:
         return self._opened, version
 
     def path(self, path: str) -> PathRow | None:
-        """Looks up a normalized path, in the state file that the last call of `moment` opened.
+        """Looks up the repository at a normalized path without blocking.
+
+        It reads the state file that the last call of `moment` opened.
 
         Returns None if it is unknown, or cannot be read now.
         """
@@ -105,7 +110,9 @@ class NonblockingReader:
     def snapshot(
         self, repository_id: str, refs_max: int, known: KnownPacks | None = None
     ) -> RepositorySnapshot | None:
-        """Returns a repository's snapshot; None if absent, above `refs_max` or not readable now."""
+        """Returns a consistent view of a repository's row, refs and packs; None if it is absent,
+        has more than `refs_max` refs, or cannot be read now.
+        """
         return self.read_together(
             lambda connection: snapshot_in(
                 connection, repository_id, self._generation, refs_max, known
@@ -113,8 +120,11 @@ class NonblockingReader:
         )
 
     def changes_since(self, known: KnownPacks, changes_max: int) -> RepositoryChanges | None:
-        """Returns a repository's changes since the revision of `known`. Returns None where
-        `StateReader.changes_since` does, and if the state cannot be read now."""
+        """Returns a repository's ref changes and current packs, given the revision and packs from
+        an earlier read (`known`).
+
+        Returns None where `StateReader.changes_since` does, and if the state cannot be read now.
+        """
         if known.generation != self._generation:
             return None
         row = known.repository
@@ -153,8 +163,9 @@ class NonblockingReader:
         return found or []
 
     def read[Row](self, function: Callable[[sqlite3.Connection], Row | None]) -> Row | None:
-        """Runs a short query on the state file that the last call of `moment` opened; None if it is
-        unreadable.
+        """Runs a short query on the state without blocking; None if it cannot be read now.
+
+        It reads the state file that the last call of `moment` opened.
         """
         if self._connection is None:
             return None
@@ -171,7 +182,8 @@ class NonblockingReader:
     def read_together[Row](
         self, function: Callable[[sqlite3.Connection], Row | None]
     ) -> Row | None:
-        """Runs a short query like `read`, but in one transaction.
+        """Runs short queries on the state in one transaction without blocking; None if it cannot be
+        read now.
 
         `function` may raise only what `read` catches.
         """

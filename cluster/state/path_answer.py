@@ -1,4 +1,5 @@
-"""The JSON record that a push, an import or a separate fork stores in `Transaction.answer`.
+"""The JSON record of the requested path and the progress that a push, an import or a separate fork
+stores with its result (`Transaction.answer`), for retries.
 
 Apply keeps it with the result without reading it. The edge reads it to answer a retry, and a
 restore to find unfinished imports.
@@ -28,10 +29,11 @@ class PathAnswer:
 
     @property
     def is_fork(self) -> bool:
+        """Whether the request that stored this record creates a separate fork."""
         return self.source is not None
 
     def encode(self) -> bytes:
-        """Returns the stored form.
+        """Serializes the request's path and progress as JSON, to be stored with its result.
 
         The order of the keys and the spacing must stay: this release and older ones search and
         compare the bytes.
@@ -48,7 +50,10 @@ class PathAnswer:
 
     @classmethod
     def decode(cls, answer: bytes) -> PathAnswer | None:
-        """Reads a stored answer. Returns None if it is empty, or of another kind of request."""
+        """Parses the path and progress that a push, import or fork stored with its result.
+
+        Returns None if it is empty, or of another kind of request.
+        """
         fields = json.loads(answer or b"{}")
         if "path" not in fields:
             return None

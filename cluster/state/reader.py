@@ -158,8 +158,8 @@ class StateReader:
     def snapshot_within(
         self, repository_id: str, refs_max: int | None, known: KnownPacks | None
     ) -> RepositorySnapshot | None:
-        """Returns a view like `snapshot`; None if the repository is gone, or has more than
-        `refs_max` refs.
+        """Returns a consistent view of a repository's row, refs and packs; None if it is gone, or
+        has more than `refs_max` refs.
         """
         with self._reading() as (generation, connection):
             return snapshot_in(connection, repository_id, generation, refs_max, known)
@@ -172,7 +172,8 @@ class StateReader:
         changes_max: int,
         known: KnownPacks | None = None,
     ) -> RepositoryChanges | None:
-        """Returns the changes that update a snapshot of `revision` from state `generation`.
+        """Returns the ref changes and packs that bring a cached view of a repository up to date, if
+        it was read at `revision` from the state file numbered `generation`.
 
         Returns None if the repository is gone, or if that snapshot is of another state file or
         incarnation, newer than this node's, over `changes_max` changes old, or older than the
@@ -328,12 +329,16 @@ class StateReader:
         return self.applied()[1]
 
     def applied(self) -> tuple[int, int]:
-        """Returns the generation of the state file, and the index of its last applied entry."""
+        """Returns the sequence number (generation) of the active state file, and the index of its
+        last applied entry.
+        """
         with self._reading() as (generation, connection):
             return generation, applied_index_in(connection)
 
     def configuration(self) -> log_pb2.Configuration | None:
-        """Returns the group's newest applied configuration; None while the founding one applies."""
+        """Returns the group's newest applied Raft configuration; None if it has not changed since
+        the cluster was founded.
+        """
         with self._reading() as (_, connection):
             check_rows(connection, "position")
             row = connection.execute("SELECT configuration FROM position").fetchone()

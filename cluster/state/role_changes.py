@@ -21,8 +21,8 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, scopes: Sequence[str], grants: Iterable[GrantRow]) -> Place:
-        """Computes each subject's effective grant for the position that `scopes` describe,
-        narrowest first.
+        """Computes each user's and group's effective grant on a path, whose `scopes` are the path
+        itself and its enclosing folders, narrowest first.
 
         Grants on other scopes are ignored, and of a subject's two grants on one scope the later
         counts.
@@ -48,14 +48,17 @@ class Gain(NamedTuple):
 
     @property
     def lifts_exclusion(self) -> bool:
-        """Whether the subject loses an explicit `none`, which had overridden a grant that covers
-        both source and target.
+        """Whether the copy or move drops a grant of the role `none`, which had shut the user or
+        group out despite a wider grant that covers both the old and the new path.
         """
         return self.old == "none" and bool(self.old_scope) and not self.is_from_target
 
 
 def gains(before: Place, after: Place) -> list[Gain]:
-    """Returns the subjects whose role is higher afterwards, sorted. No grant counts as `none`.
+    """Returns the users and groups that have a higher role at the path `after` than at the path
+    `before`, sorted.
+
+    No grant counts as `none`.
 
     The two places may come from different states, such as two moments of a backup.
     """

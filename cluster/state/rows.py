@@ -146,7 +146,7 @@ class RepositoryRow:
 
     @property
     def revision(self) -> tuple[int, int]:
-        """(incarnation, counter)."""
+        """The repository's revision, as (incarnation, counter)."""
         return self.incarnation, self.counter
 
 

@@ -100,10 +100,14 @@ class FileActions(Protocol):
         """
 
     def begin_batch(self, receivers: Mapping[str, ObjectFormat]) -> None:
-        """Creates the folders of the repositories that will get packs, with shared syncs."""
+        """Creates the folders of the repositories that get packs in the next batch of log entries,
+        sharing the fsyncs among them.
+        """
 
     def finish_batch(self) -> None:
-        """Makes each `promote` since `begin_batch` durable, before the commit."""
+        """Makes this batch's moves of packs from quarantine into repositories durable, before the
+        SQLite commit.
+        """
 
     def promote(
         self,
@@ -112,7 +116,8 @@ class FileActions(Protocol):
         object_format: ObjectFormat,
         holders: Iterable[str],
     ) -> None:
-        """Moves a pack from quarantine into the repository, before `finish_batch`.
+        """Moves a pack from quarantine into the repository; the move is durable once the batch of
+        log entries is finished (`finish_batch`).
 
         `holders` are the repositories that should have the pack if it is not in quarantine, the
         likeliest first. They are looked up lazily, and must not be read after the call.
@@ -127,7 +132,10 @@ class FileActions(Protocol):
         """
 
     def sync(self) -> None:
-        """Makes the packs that `store` has written durable. Any thread may call it."""
+        """Syncs the files written for packs that arrived inside log entries.
+
+        Any thread may call it.
+        """
 
     def retire(self, *repository_ids: str) -> None:
         """Moves the files of deleted repositories to `retired/`, after the commit is durable."""
@@ -203,7 +211,7 @@ class StateStore:
 
     @classmethod
     def open(cls, layout: GroupLayout) -> StateStore:
-        """Opens the state that CURRENT names, or makes the empty state of a new group.
+        """Opens a group's active state file for writing, or creates the empty state of a new group.
 
         Everything in it is durable when this returns. Raises DamagedState, and FatalError: an I/O
         error, another writer, a newer format, another group's state.
@@ -251,12 +259,14 @@ class StateStore:
 
     @property
     def generation(self) -> int:
-        """The generation of the state file in use."""
+        """The sequence number of the state file in use, which rises when a snapshot replaces it."""
         return self._generation
 
     @property
     def position(self) -> Position:
-        """The position after the last committed batch."""
+        """The last applied log entry, with its log time and Raft configuration, as of the last
+        SQLite commit.
+        """
         return self._position
 
     @property
@@ -274,7 +284,9 @@ class StateStore:
 
     @property
     def configuration(self) -> bytes | None:
-        """The newest applied Configuration, serialized; None while the founding one is in force."""
+        """The newest applied Raft configuration, serialized; None if it has not changed since the
+        cluster was founded.
+        """
         return self._position.configuration
 
     # ---- apply
@@ -657,7 +669,7 @@ class StateStore:
             ]
 
     def export(self) -> bytes:
-        """Returns the canonical dump, equal on all replicas at the same applied index.
+        """Returns a canonical dump of all rows, equal on all replicas at the same applied index.
 
         See export.py.
         """
@@ -665,7 +677,9 @@ class StateStore:
             return b"".join(export_lines(connection))
 
     def export_digest(self) -> bytes:
-        """Returns the SHA-256 of `export`, computed in bounded memory."""
+        """Returns the SHA-256 of the canonical dump of all rows (`export`), computed in bounded
+        memory.
+        """
         digest = hashlib.sha256()
         with self._reading("exporting") as connection:
             for line in export_lines(connection):

@@ -31,7 +31,8 @@ class TombstoneWatch:
         self._full_at = -math.inf
 
     def begin(self, state: Connection, horizon_ms: int, generation: int = 0) -> list[str] | None:
-        """Returns the ids to check, or None if the job must check all.
+        """Begins a round of a periodic job, and returns the ids of the deleted repositories whose
+        retention may have ended; None if the job must check all.
 
         These were purged or deleted before `horizon_ms`, and are new or were left waiting.
         """
@@ -51,7 +52,9 @@ class TombstoneWatch:
         return None
 
     def end(self, waiting: set[str], checked: int) -> None:
-        """Records the ids that the next round must check again, and how many this one checked."""
+        """Ends a round of a periodic job: records which deleted repositories it must check again,
+        and how many it checked.
+        """
         self._waiting = waiting
         if self._full_at == -math.inf and checked > _FEW:
             self._full_at = time.monotonic() + _FULL_INTERVAL_S

@@ -27,7 +27,9 @@ class AccessChange(NamedTuple):
 
 
 class PastChange(NamedTuple):
-    """A row of `access_history`."""
+    """A recorded change of a user, a grant, a policy or a repository's path: a row of
+    `access_history`.
+    """
 
     log_index: int
     time_ms: int
@@ -55,14 +57,15 @@ def changes_of(
 
 
 def cut_times(directory: Connection) -> list[int]:
-    """Returns a one-element list with the time up to which the history was trimmed; 0 if it is
-    complete.
+    """Returns a one-element list with the log time up to which the history of access changes was
+    trimmed; 0 if it is complete.
     """
     return [group_cut(directory)[1]]
 
 
 def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessChange] | None]:
-    """Returns the applied index, and the changes after `index` in log order.
+    """Returns the directory's applied index, and the changes of users, grants, policies and paths
+    after log index `index`, in log order.
 
     None means that the caller must read everything again: `index` is 0, the history was cut or
     replaced since, or there are too many changes.

@@ -145,8 +145,11 @@ def _packs_after(
 def packs_now(
     connection: sqlite3.Connection, row: RepositoryRow, generation: int, known: KnownPacks | None
 ) -> list[PackRow]:
-    """Returns a repository's packs; reads only those after `known` if all changes were pushes. Call
-    it in the transaction that read `row` from state `generation`."""
+    """Returns a repository's current packs, reusing those from an earlier read (`known`) if only
+    pushes have happened since.
+
+    Call it in the transaction that read `row` from state `generation`.
+    """
     if known is None or known.generation != generation:
         return packs_in(connection, row.repository_id)
     if not _only_pushed_to(connection, known.repository, row):
@@ -182,8 +185,10 @@ def changes_in(
     changes_max: int,
     known: KnownPacks | None,
 ) -> RepositoryChanges | None:
-    """Returns a repository's changes since `revision`, or None; see `StateReader.changes_since`.
-    The caller holds a transaction on state `generation`.
+    """Returns the refs that a repository changed since `revision`, with its current row and packs;
+    None if the caller must read it in full.
+
+    See `StateReader.changes_since`. The caller holds a transaction on state `generation`.
     """
     incarnation, counter = revision
     row = repository_in(connection, repository_id)
@@ -211,8 +216,11 @@ def snapshot_in(
     refs_max: int | None = None,
     known: KnownPacks | None = None,
 ) -> RepositorySnapshot | None:
-    """Reads a repository's row, refs and packs in the caller's transaction on state `generation`.
-    Returns None if it is unknown or deleted, or has more than `refs_max` refs."""
+    """Reads a repository's row, refs and packs in the caller's transaction, on the state file
+    numbered `generation`.
+
+    Returns None if it is unknown or deleted, or has more than `refs_max` refs.
+    """
     row = repository_in(connection, repository_id)
     if row is None or row.deleted:
         return None

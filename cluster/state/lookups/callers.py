@@ -54,7 +54,9 @@ def ended_grants(
 
 
 def sign_outs(connection: Connection, session: str) -> list[str]:
-    """Returns a row if the session with this name was signed out."""
+    """Returns a one-element list if this browser session was signed out, and otherwise an empty
+    one.
+    """
     check_rows(connection, "policies", SIGN_OUT, "/", session)
     query = "SELECT name FROM policies WHERE kind = ? AND scope = '/' AND name = ?"
     return [name for (name,) in connection.execute(query, (SIGN_OUT, session))]

@@ -23,7 +23,9 @@ def least_recently_read(directory: Connection, folder: str, now_ms: int, idle_ms
 
 
 def evicted(storage: Connection) -> list[tuple[str, int, int]]:
-    """Returns the id, log time and log index of each eviction whose rows are still retained."""
+    """Returns (id, log time, log index) for each repository that was deleted to free space in a
+    cache (a mirrored folder), and still has its rows.
+    """
     return storage.execute(
         "SELECT repository_id, deleted_ms, coalesce((SELECT log_index FROM transactions AS t"  # noqa: S608
         " WHERE t.repository_id = r.repository_id ORDER BY counter DESC LIMIT 1), 0)"
@@ -32,8 +34,9 @@ def evicted(storage: Connection) -> list[tuple[str, int, int]]:
 
 
 def is_evicted(storage: Connection, repository_id: str) -> bool:
-    """Returns whether a repository was evicted, and verifies its row's checksum, which `evicted`
-    does not.
+    """Returns whether a repository was deleted to free space in a cache (a mirrored folder).
+
+    Unlike `evicted`, it verifies the row's checksum.
     """
     check_rows(storage, "repositories", repository_id)
     query = f"SELECT {IS_EVICTED} FROM repositories WHERE repository_id = ?"  # noqa: S608
@@ -44,7 +47,8 @@ def is_evicted(storage: Connection, repository_id: str) -> bool:
 def unshared_files(
     storage: Connection, repository_id: str, deleted_ms: int
 ) -> tuple[set[bytes], set[bytes]]:
-    """Returns the packs (current and removed) and LFS files that only an evicted repository uses.
+    """Returns the packs (current and removed) and LFS files that belong only to a repository that
+    was deleted to free space in a cache (a mirrored folder).
 
     Leaves out those that another repository has or had, unless that was evicted no later.
     Call `check_removals` before deleting the packs.

@@ -10,7 +10,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_history, check
 
 
 def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int:
-    """Returns the revision counter at a time; 0 if the history begins later.
+    """Returns a repository's revision counter at a log time; 0 if its history begins later.
 
     Reads the history since.
     """
@@ -31,7 +31,8 @@ def ref_values(
     since_ms: int,
     hidden: tuple[bytes, ...] = (),
 ) -> set[bytes]:
-    """Returns the ids that refs and a detached HEAD have, or had after `since_ms`.
+    """Returns the object ids that a repository's refs and detached HEAD point to, or pointed to
+    after `since_ms`.
 
     `after`: the caller knows the ids up to this revision counter, so these may be left out.
     `hidden`: the refs at or below these names do not count.

@@ -1,4 +1,4 @@
-"""Queries of the history in the order of the log. They only read."""
+"""Queries the recorded transactions, purges and access changes, in log order. They only read."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ Selection = Callable[[int], Iterable[int]]
 def transactions_after(
     connection: Connection, log_index: int, count: int, only: str = ""
 ) -> list[TransactionRow]:
-    """Returns `count` transactions after `log_index`, plus the rest of the last one's entry."""
+    """Returns the next `count` transactions after `log_index`, plus any others in the same log
+    entry as the last one.
+    """
     starts, found = timeline_starts(connection), []
     rows: list[Any] = []
     if not only:
@@ -120,18 +122,22 @@ def repositories_ever_at(
 
 
 def select_transactions(storage: Connection, keys: Collection[str]) -> Selection:
-    """Returns a filter for `history_from` that selects the transactions of these repositories."""
+    """Returns a filter that limits a scan of the history to the transactions of the repositories
+    with the ids `keys`.
+    """
     return lambda first: heapq.merge(*(_indexes_of(storage, key, first) for key in keys))
 
 
 def select_purges(storage: Connection, keys: Collection[str]) -> Selection:
-    """Returns a filter for `history_from` that selects the purges of these repositories."""
+    """Returns a filter that limits a scan of the history to the purges of the repositories with the
+    ids `keys`.
+    """
     return lambda _: sorted(purged_among(storage, list(keys)).values())
 
 
 def select_access(state: Connection, paths: Range, repository_id: str) -> Selection | None:
-    """Returns a filter for `history_from` that selects the access changes of a path range and a
-    repository; None if there are too many.
+    """Returns a filter that limits a scan of the history to the access changes on a range of paths
+    or on one repository; None if there are too many.
     """
     query = " UNION ALL ".join(
         f"SELECT log_index FROM access_history WHERE {wanted}"  # noqa: S608
@@ -204,7 +210,11 @@ def former_values(
 
 
 def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, str]]:
-    """Returns (end time, path) for a repository's former paths, oldest first; none in format 2."""
+    """Returns a repository's former paths, oldest first, each as (log time at which it left the
+    path, path).
+
+    State format 2 records none.
+    """
     if not has_format(connection, ACCESS_FORMAT):
         return []
     rows = connection.execute(

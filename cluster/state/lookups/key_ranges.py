@@ -14,7 +14,10 @@ def starting_with(prefix: str) -> Range:
 
 
 def at_or_below(*names: bytes) -> list[Range]:
-    """Returns the merged ranges of each `name` and `name/...`. A zero follows a slash in ASCII."""
+    """Returns sorted, disjoint key ranges that cover each `name` and everything under `name/`.
+
+    A zero follows a slash in ASCII.
+    """
     return merged((name + a, name + b) for name in names for a, b in ((b"", b"\0"), (b"/", b"0")))
 
 

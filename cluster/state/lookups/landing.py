@@ -42,7 +42,9 @@ def landed_among(
     tip: bytes,
     oids: Iterable[bytes],
 ) -> dict[bytes, bytes] | None:
-    """Maps each pushed id to the commit that it landed as; None if the branch has left `tip`."""
+    """Maps those of the pushed commits `oids` that the server has already put on top of `branch` to
+    the resulting commits; None if the branch no longer points to `tip`.
+    """
     key = repository_id, branch
     found: dict[bytes, bytes] = {}
     query = (

@@ -33,8 +33,8 @@ _TOMBSTONES = (
 
 
 class Selection(NamedTuple):
-    """A filter for listings: the `wanted` paths that are also in `ranges`, have one of the ids, or
-    have a grant to one of the `subjects`.
+    """A filter for repository listings: it selects a path in the `wanted` ranges if it also lies in
+    `ranges`, or if its repository is listed by id or has a grant to one of `subjects`.
     """
 
     wanted: list[Range]
@@ -46,7 +46,9 @@ class Selection(NamedTuple):
 def granted_ranges(
     connection: Connection, subjects: tuple[str, ...], roles: Sequence[str]
 ) -> list[Range]:
-    """Returns the paths where a subject's nearest grant on a folder has one of the roles."""
+    """Returns the ranges of paths on which one of these users or groups has one of `roles`, by its
+    grant on the nearest enclosing folder.
+    """
     query = "SELECT scope, role FROM grants WHERE subject = ? AND substr(scope, -1) = '/'"
     found = []
     for subject in subjects:
@@ -65,8 +67,10 @@ def granted_ranges(
 def selected_paths(
     connection: Connection, selection: Selection, after: str, containing: str
 ) -> list[tuple[PathRow, bool]]:
-    """Returns the next page of selected paths that contain `containing`, ignoring ASCII case, each
-    paired with True.
+    """Returns the next page of repository paths that pass the filter `selection` and contain the
+    text `containing`, ignoring ASCII case.
+
+    Each match is paired with True.
 
     If the last path that was read does not match, it follows with False.
     """

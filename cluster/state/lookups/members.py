@@ -44,10 +44,12 @@ class ChangeRow(NamedTuple):
 
     @property
     def cancelling(self) -> bool:
+        """Whether the membership change is being cancelled."""
         return self.state == CANCELLING
 
     @property
     def ended(self) -> bool:
+        """Whether the membership change is over: done or cancelled."""
         return self.state not in (RUNNING, CANCELLING)
 
 

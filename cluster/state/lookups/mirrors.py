@@ -133,7 +133,7 @@ def other_settings(connection: Connection, repository_id: str, name: str) -> lis
 
 
 def counters(connection: Connection, repository_ids: list[str]) -> list[tuple[str, int]]:
-    """Returns the revision counters of those repositories that this group has."""
+    """Returns (id, revision counter) for each of these repositories that exists in this state."""
     query = (
         "SELECT repository_id, counter FROM json_each(?)"
         " CROSS JOIN repositories ON repository_id = value"

@@ -110,8 +110,8 @@ def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | N
 
 
 def path_taken_until(connection: Connection, repository_id: str, path: str, time_ms: int) -> int:
-    """Returns until when `path` belonged to another repository, if this repository got it after
-    `time_ms`.
+    """Returns the log time at which another repository last left `path`, if this repository moved
+    there after `time_ms`.
 
     Returns 0 if no other has left the path since then. Reads the directory's state.
     """

@@ -1,5 +1,7 @@
-"""Queries of the directory's renames (schema/paths.py). They only read, and find nothing before
-level 7."""
+"""Queries the directory's history of repository renames (schema/paths.py).
+
+They only read, and find nothing before level 7.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +87,8 @@ def counter_at_rename(connection: Connection, repository_id: str) -> int:
 
 
 def path_at(connection: Connection, repository_id: str, index: int) -> str:
-    """Returns the path that a repository had at an entry of the storage group.
+    """Returns the path that a repository had before a later rename, when the storage group's log
+    was at `index`.
 
     The result is empty if the repository was not renamed since.
     """
@@ -96,8 +99,8 @@ def path_at(connection: Connection, repository_id: str, index: int) -> str:
 
 
 def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
-    """Returns the record of freeing a repository's path after the deletion at this revision
-    counter, or None.
+    """Returns the record that a repository's path was freed after its deletion at revision
+    `counter` or later; None if there is none.
     """
     wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"
     return next(iter(_changes(connection, wanted, (repository_id, counter), 1)), None)
@@ -112,8 +115,10 @@ def renames_cut(connection: Connection) -> int:
 
 
 def last_rename_before(connection: Connection, storage_index: int) -> int:
-    """Returns the log index of the newest rename before an entry of the storage group, or else of
-    the newest trimmed rename; 0 without any.
+    """Returns the directory's log index of the newest rename made before the storage group's entry
+    `storage_index`.
+
+    Without one, returns that of the newest trimmed rename, or 0.
     """
     if not has_format(connection, PATH_FORMAT):
         return 0

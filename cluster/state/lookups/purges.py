@@ -1,4 +1,7 @@
-"""Queries before and after the purge of a repository. They only read."""
+"""Queries which repositories were purged or had objects erased, and what a purge would affect.
+
+They only read.
+"""
 
 from __future__ import annotations
 

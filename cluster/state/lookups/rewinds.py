@@ -84,8 +84,8 @@ def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
 
 
 def rewind_obscuring(connection: Connection, repository_id: str, time_ms: int) -> Rewind | None:
-    """Returns the reset of log time that makes it ambiguous which changes of a repository came
-    before `time_ms`, or None.
+    """Returns the record of an admin setting log time back, if that makes it ambiguous which
+    changes of a repository came before `time_ms`; otherwise None.
     """
     for one in rewinds(connection):
         if one.has_changes and one.trusted_ms < time_ms < one.to_ms:

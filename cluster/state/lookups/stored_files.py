@@ -28,7 +28,11 @@ def stored_files(connection: Connection) -> Iterator[PackLocation]:
 def stored_page(
     connection: Connection, after: PackLocation | None, digest: bytes | None = None
 ) -> list[PackLocation]:
-    """Returns the next page of `stored_files`, only with `digest` if given. Empty at the end."""
+    """Returns the next page of the packs and LFS files that a node must store, only those with
+    `digest` if given.
+
+    Empty at the end.
+    """
     after_oid = None if after is None else lfs_oid(after.digest)
     if after_oid is None and (page := live_packs_page(connection, after, digest)):
         return page
@@ -59,7 +63,7 @@ def must_hold(connection: Connection, location: PackLocation) -> bool:
 
 
 def stored_totals(connection: Connection) -> tuple[int, int]:
-    """Returns how many locations `stored_files` gives, and their bytes.
+    """Returns the number and the total size of the packs and LFS files that a node must store.
 
     SQLite reads both tables.
     """

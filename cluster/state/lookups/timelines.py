@@ -23,7 +23,11 @@ def timeline_starts(connection: Connection) -> dict[int, int]:
 
 
 def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
-    """Returns the timeline in which an entry was written, which is its revision's incarnation."""
+    """Returns the number of the timeline in which the entry at `log_index` was written, given each
+    timeline's first log index in `starts`.
+
+    That number is the incarnation of the entry's revision.
+    """
     return max(number for number, start in starts.items() if start <= log_index)
 
 

@@ -52,7 +52,9 @@ def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int 
 def former_values(
     connection: Connection, repository_id: str, then: int, now: int
 ) -> dict[bytes, bytes | None]:
-    """Returns the values at counter `then` of the refs that changed up to `now`, by name."""
+    """Returns, by ref name, the object id at revision counter `then` of each ref that changed
+    between the counters `then` and `now`.
+    """
     check_history(connection, "ref_changes", repository_id, then, now)
     rows = connection.execute(
         # SQLite takes old_oid from the row that has the minimum.
@@ -94,8 +96,10 @@ def tips_since_prune(
 def changes_before(
     connection: Connection, repository_id: str, counter: int, position: int
 ) -> Generator[Any]:
-    """Yields the ref changes before a position, newest first, as (counter, position, name, old,
-    new, time_ms, actor, log index).
+    """Yields a repository's ref changes that precede the one at `position` in revision `counter`,
+    newest first.
+
+    Each is (counter, position, name, old, new, time_ms, actor, log index).
     """
     rows = connection.execute(
         "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"

@@ -1,4 +1,5 @@
-"""Queries repositories' storage usage, and which repositories have changed since then.
+"""Queries repositories' storage usage, and which repositories have changed since it was last
+computed.
 
 The lookups only read.
 
@@ -57,7 +58,8 @@ def summaries(storage: Connection, repository_ids: Collection[str]) -> dict[str,
 
 
 def counted_bytes(*packs: PackRow | PackAddition) -> int:
-    """Returns the size of packs for limits and quotas, without the delta bases that nodes appended.
+    """Returns the size of packs for limits and quotas, without the delta bases that the server
+    appended to complete thin packs.
 
     A tiny delta can bring a huge base. So a fixed part of the stored size always counts, and a
     limit still bounds the use of the disk.
@@ -67,8 +69,8 @@ def counted_bytes(*packs: PackRow | PackAddition) -> int:
 
 
 def merged_thin_bytes(new_bytes: int, replaced: Collection[PackRow]) -> int:
-    """Returns the size that counts toward quotas (`thin_bytes`) for a pack of `new_bytes`, without
-    its trailer, that replaces others.
+    """Returns how many bytes of a merged pack count toward quotas (`thin_bytes`): its size without
+    the trailer, but no more than the replaced packs counted.
 
     It may keep a copy of their appended bases, which must not start to count.
     """
@@ -98,7 +100,7 @@ def lfs_files_of(
 
 
 def files_of(storage: Connection, repository_ids: Collection[str]) -> dict[bytes, int]:
-    """Returns the sizes of all files of the repositories."""
+    """Returns the size of each pack and LFS file of these repositories, by SHA-256."""
     return packs_of(storage, repository_ids) | lfs_files_of(storage, repository_ids)
 
 
@@ -130,7 +132,9 @@ def lfs_by_origin(storage: Connection, repository_id: str) -> _ByOrigin:
 
 
 def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple[int, int]]:
-    """Returns the change counter and the number of LFS files, for the repositories with any."""
+    """Returns (counter of LFS changes, number of LFS files) by repository id, for those of the
+    repositories `keys` that have LFS files.
+    """
     if not has_format(storage, LFS_FORMAT):
         return {}
     query = f"SELECT repository_id, counter, files FROM lfs_totals WHERE {_AMONG} AND files"
@@ -138,7 +142,8 @@ def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple
 
 
 def changed_since(storage: Connection, then: Position, now: Position) -> set[str] | None:
-    """Returns the repositories that a command addressed since `then`; None if that is too long ago.
+    """Returns the repositories that any command addressed between the log positions `then` and
+    `now`; None if `then` is too long ago to tell.
 
     It reads the stored request results, because the history lacks the uploads of LFS files.
     """
@@ -166,7 +171,11 @@ def moved_since(directory: Connection, log_index: int) -> set[str] | None:
 
 
 def paths_below(directory: Connection, folder: str, after: str, limit: int) -> dict[str, str]:
-    """Returns a page of the paths in `team/` or `/` by repository id. Some may be only reserved."""
+    """Returns a page of the repository paths below a folder, such as `team/` or `/`, keyed by
+    repository id.
+
+    Some may be only reserved.
+    """
     start = folder.removeprefix("/")
     rows = directory.execute(
         "SELECT repository_id, path FROM paths WHERE path > ? AND path < CAST(? AS TEXT)"

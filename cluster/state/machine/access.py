@@ -55,7 +55,9 @@ _SIGN_OUTS_DROPPED_MAX = 100  # by one entry
 
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
-    """Makes one change and records it in the history."""
+    """Applies one change of users, credentials, grants or policies, and records it in the
+    history.
+    """
     kind = command.WhichOneof("kind")
     if kind is None:
         raise FatalError("log entry has a change of access of no known kind")
@@ -106,13 +108,17 @@ def end_grants(context: Context, repository_id: str) -> None:
 
 
 def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
-    """Records a rename, because other grants and rules hold at the new path."""
+    """Records a repository's rename in the history of access changes, because other grants and
+    rules hold at the new path.
+    """
     if has_format(context.connection, ACCESS_FORMAT):
         _done(context, "rename", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
 
 
 def note_release(context: Context, command: log_pb2.ReleasePath) -> None:
-    """Records the path of a deleted repository, because an undelete may give it another."""
+    """Records a deleted repository's path in the history of access changes, because an undelete may
+    give it another.
+    """
     if has_format(context.connection, ACCESS_FORMAT):
         _done(context, "release", "", command.repository_id, FORMER_PATH_PREFIX + command.path)
 

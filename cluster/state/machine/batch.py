@@ -1,4 +1,5 @@
-"""Caches rows across the entries of one batch, and defers writes to the batch's end.
+"""Caches rows while several log entries are applied in one SQLite transaction (a batch), and defers
+writes to its end.
 
 A transaction of refs costs a statement less for every row that the previous transaction left here.
 The state after a batch is the same as if every entry had been a batch of its own; only the number
@@ -52,7 +53,9 @@ class Batch:
         self.rewind = last_rewind(self._connection)
 
     def defer(self, *, on: bool) -> None:
-        """Writes the buffered rows, then turns buffering on or off."""
+        """Turns the buffering of row writes on or off, after writing the buffered rows to
+        SQLite.
+        """
         self.settle()
         self._repositories.clear()
         self._deferring = on
@@ -69,7 +72,9 @@ class Batch:
             self._changed.clear()
 
     def insert(self, table: str, row: _Row) -> None:
-        """Inserts or buffers a `transactions` or `ref_changes` row, which no ref update reads."""
+        """Inserts a row into the history table `transactions` or `ref_changes`, or buffers it,
+        which is safe because no ref update reads these tables.
+        """
         if self._deferring:
             self._rows[table].append(row)
         else:
@@ -78,7 +83,9 @@ class Batch:
     # ---- repositories
 
     def repository(self, repository_id: str) -> Repository | None:
-        """Returns the row that this batch last wrote; None if it must be read from the database."""
+        """Returns a repository's row as last written in this batch of log entries; None if it must
+        be read from the database.
+        """
         return self._repositories.get(repository_id)
 
     def update(self, repository: Repository, values: _Row) -> None:

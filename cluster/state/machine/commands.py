@@ -110,7 +110,9 @@ def command_kind(command: log_pb2.Command) -> CommandKind:
 
 
 def command_scope(command: log_pb2.Command) -> str:
-    """Returns the repository that scopes the command's request id; "" for the directory."""
+    """Returns the id of the repository that a command addresses, within which its request id is
+    unique; "" for a command of the directory.
+    """
     match command_kind(command):
         case "create_repository":
             return command.create_repository.repository_id
@@ -191,7 +193,10 @@ def _repository_id_problem(repository_id: str) -> str | None:
 
 
 def check_command(data: bytes, group: int) -> log_pb2.Command:
-    """Parses a proposal. Raises InvalidArgument when it must not get into the log of `group`."""
+    """Decodes and validates a serialized command before it is proposed.
+
+    Raises InvalidArgument when it must not get into the log of `group`.
+    """
     try:
         command = decode_command(data)
     except FatalError as error:

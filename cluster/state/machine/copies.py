@@ -64,7 +64,9 @@ def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
 
 
 def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
-    """Creates a fork at counter 0, with all or some of its source's refs, and all its files."""
+    """Creates a fork at revision counter 0, with all or some of its source's refs, and all its
+    packs and LFS files.
+    """
     fork_id = command.repository_id
     connection = context.connection
     existing = repositories.load(connection, fork_id)

@@ -1,4 +1,5 @@
-"""Types and helpers for all command handlers: the context, file operations, and checksums.
+"""Types and helpers for all command handlers of the state machine: their input, their result, and
+revision checksums.
 
 Pure: no clock, no randomness, no environment, no I/O beyond the connection that the context
 carries.

@@ -32,7 +32,7 @@ def write(context: Context, repository_id: str, expiry: log_pb2.End) -> int:
 
 
 def drop(context: Context, repository_id: str) -> None:
-    """Removes the expiry, if there is one."""
+    """Removes a repository's expiry, if it has one."""
     if has_format(context.connection, WORK_FORMAT):
         context.connection.execute("DELETE FROM ends WHERE repository_id = ?", (repository_id,))
 
@@ -62,6 +62,8 @@ def set_living(context: Context, repository_id: str, *, is_living: bool) -> None
 
 
 def drop_passed(context: Context) -> None:
-    """Drops past expiries when a timeline starts, so that restored repositories stay."""
+    """Removes all expiries that have passed when a timeline starts, so that restored repositories
+    are not deleted at once.
+    """
     if has_format(context.connection, WORK_FORMAT):
         context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))

@@ -141,7 +141,8 @@ _TIER_QUERIES = (
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
-    """Yields the dump's lines.
+    """Yields a canonical dump of the state, one JSON line per row, which is equal on all replicas
+    at the same applied index.
 
     The caller opened a transaction, so that all tables show the same moment.
     """

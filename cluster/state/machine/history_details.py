@@ -27,18 +27,22 @@ _KEY = "kind = ? AND scope = ? AND name = ?"
 
 
 def former_path(detail: str) -> str:
-    """Returns the path that a repository left in a rename or a release."""
+    """Extracts a renamed or deleted repository's former path from the `detail` column of
+    `access_history`.
+    """
     return detail.removeprefix(FORMER_PATH_PREFIX)
 
 
 def record_rule_version(context: Context, record: bytes) -> None:
-    """Stores a rule's record for as long as the history has the entry that sets it."""
+    """Stores a copy of a serialized rule, which is kept as long as the history has the log entry
+    that set it.
+    """
     row = (*_key(context.log_index), record)
     context.connection.execute("INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", row)
 
 
 def delete_rule_versions(context: Context, log_indexes: Iterable[int]) -> None:
-    """Deletes the versions that belong to these rows of the history."""
+    """Deletes the stored copies of the rules that these log entries set."""
     for index in log_indexes:
         context.connection.execute(f"DELETE FROM policies WHERE {_KEY}", _key(index))
 

@@ -16,7 +16,9 @@ _REMEMBERED_MS = 30 * 86_400_000
 
 
 def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
-    """Records a token, and forgets unused tokens that expired long ago."""
+    """Records the digest of a token with which a node may join the cluster, and deletes unused
+    tokens that expired long ago.
+    """
     if len(command.token_digest) != _DIGEST_BYTES:
         return _refused(log_pb2.REJECTION_REASON_INVALID, "a token digest has 32 bytes")
     check_rows(context.connection, "join_tokens", command.token_digest)

@@ -159,7 +159,7 @@ def set_draining(context: Context, command: log_pb2.SetNodeDraining) -> Applied:
 
 
 def keep_configuration(context: Context, configuration: bytes) -> None:
-    """Remembers a configuration entry of this group."""
+    """Adds an applied Raft configuration to the group's table of past configurations."""
     context.connection.execute(
         "INSERT INTO configurations (log_index, time_ms, configuration) VALUES (?, ?, ?)",
         (context.log_index, context.time_ms, configuration),

@@ -33,7 +33,9 @@ _COLUMNS = ", ".join(field.name for field in dataclasses.fields(Repository))
 
 
 def load(connection: sqlite3.Connection, repository_id: str) -> Repository | None:
-    """Returns the repository's row, a tombstone too; None when the group has never seen the id."""
+    """Returns a repository's row, even if it is deleted; None if the group has never seen the
+    id.
+    """
     check_rows(connection, "repositories", repository_id)
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM repositories WHERE repository_id = ?",  # noqa: S608
@@ -48,6 +50,7 @@ def load(connection: sqlite3.Connection, repository_id: str) -> Repository | Non
 
 
 def insert(connection: sqlite3.Connection, repository: Repository) -> None:
+    """Inserts a new repository's row into the table `repositories`."""
     values = [getattr(repository, field.name) for field in dataclasses.fields(repository)]
     marks = ", ".join("?" for _ in values)
     connection.execute(
@@ -132,6 +135,7 @@ def record_transaction(context: Context, repository: Repository, kind: str) -> N
 
 
 def revision_of(repository: Repository) -> log_pb2.Revision:
+    """Returns a repository's revision as a protobuf message."""
     return log_pb2.Revision(incarnation=repository.incarnation, counter=repository.counter)
 
 
@@ -199,7 +203,7 @@ def head_problem(branch: bytes) -> str | None:
 
 
 def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
-    """Creates an empty repository at counter 0."""
+    """Creates an empty repository at revision counter 0."""
     repository_id = command.repository_id
     existing = load(context.connection, repository_id)
     if existing is not None and existing.deleted_ms is not None:
@@ -225,7 +229,9 @@ def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
 
 
 def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
-    """Turns a repository into a tombstone; its files are retired once that is durable."""
+    """Marks a repository's row as deleted (a tombstone); its files are retired once that is
+    durable.
+    """
     repository = load(context.connection, command.repository_id)
     if repository is None:
         return not_found(command.repository_id)
@@ -257,7 +263,8 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
 
 
 def bury(context: Context, command: log_pb2.BuryRepository) -> Applied:
-    """Fences a deleted or never created repository, by writing a tombstone with a new revision.
+    """Marks a deleted or never created repository as deleted at a new revision, so that no pending
+    command can still undelete or create it.
 
     A pending command that would revive or create the repository then has an older revision, and is
     refused. Nothing happened to the repository: the revision has no transaction.

@@ -130,7 +130,10 @@ def update(context: Context, command: log_pb2.UpdateRepository) -> Applied:
 
 
 def set_end(context: Context, command: log_pb2.SetEnd) -> Applied:
-    """Sets, moves or removes the expiry. Removing an expiry that is not set changes nothing."""
+    """Sets, changes or removes a repository's expiry.
+
+    Removing an expiry that is not set changes nothing.
+    """
     key = command.repository_id
     repository = repositories.load(context.connection, key)
     if repository is None:

@@ -78,7 +78,9 @@ def tombstones_with_rows(
 
 
 def last_change_ms(connection: Connection) -> int:
-    """Returns the log time of the last entry that may have started a retention, or 0."""
+    """Returns the log time of the last entry that may have started the retention period of deleted
+    data, or 0.
+    """
     tables = ["transactions", *(["timelines"] if has_format(connection, RECOVERY_FORMAT) else [])]
     queries = (f"SELECT time_ms FROM {table} ORDER BY log_index DESC LIMIT 1" for table in tables)
     times: list[int] = [time_ms for query in queries for (time_ms,) in connection.execute(query)]

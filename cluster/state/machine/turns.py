@@ -16,7 +16,9 @@ from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 
 def last_large_entry(connection: Connection) -> int:
-    """Returns the log index of the last large entry that `take_turn` accepted, or 0."""
+    """Returns the index of the last large log entry that was accepted, which the proposer of the
+    next one must have seen; 0 if there is none.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         return 0
     check_rows(connection, "policies", LARGE_ENTRY)
@@ -26,7 +28,9 @@ def last_large_entry(connection: Connection) -> int:
 
 
 def take_turn(connection: Connection, log_index: int, after_index: int) -> bool:
-    """Records an entry as the last large one, unless another has come since `after_index`."""
+    """Accepts the large log entry at `log_index` only if `after_index` is the previous large entry,
+    so that they cannot pile up; returns whether it did.
+    """
     if after_index != last_large_entry(connection):
         return False
 

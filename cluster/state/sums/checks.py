@@ -43,8 +43,8 @@ class Piece(NamedTuple):
 
 
 def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, last: Key) -> Piece:
-    """Verifies the checksums of a bounded run of key ranges, from the one that contains `first` at
-    most to the prefix `last`.
+    """Verifies the checksums of a limited amount of a table's rows, from the key `first` at most to
+    the key prefix `last`, and returns how far it got.
 
     The state must have sums.
     """
@@ -75,7 +75,8 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
 def check_table(
     connection: sqlite3.Connection, table: SummedTable, first: Key = (), last: Key = ()
 ) -> Piece:
-    """Verifies the checksums of all key ranges from `first` up to the prefix `last`.
+    """Verifies the checksums of a table's rows from the key `first` up to the key prefix `last`; by
+    default, of all rows.
 
     The state must have sums.
     """
@@ -153,12 +154,16 @@ def total_of_rows(connection: sqlite3.Connection) -> bytes:
 def read_rows(
     connection: sqlite3.Connection, table: SummedTable, start: Key, stop: Key | None
 ) -> sqlite3.Cursor:
-    """Returns the hashed values of the rows from `start` on and before `stop`, in order."""
+    """Selects the checksummed columns of a table's rows with keys from `start` up to, not
+    including, `stop`, in order.
+    """
     return connection.execute(_rows_query(table, stop is not None), start + (stop or ()))
 
 
 def key_condition(table: SummedTable, *, has_stop: bool) -> str:
-    """Returns the WHERE clause for the keys from one parameter on, and before a second one."""
+    """Returns an SQL condition with placeholders: the table's key is at least a start key and, with
+    `has_stop`, below a stop key.
+    """
     key, marks = ", ".join(table.key), ", ".join("?" * len(table.key))
     return f"({key}) >= ({marks})" + (f" AND ({key}) < ({marks})" if has_stop else "")
 

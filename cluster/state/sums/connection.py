@@ -48,7 +48,10 @@ def quotes_damage(error: UnicodeDecodeError) -> bool:
 
 
 def damage_of(error: sqlite3.Error) -> DamagedState:
-    """Converts an error for which `is_damage` holds. Python's message would quote the row."""
+    """Converts an SQLite error that a corrupt file caused into DamagedState.
+
+    Python's message would quote the row.
+    """
     cause = error if hasattr(error, "sqlite_errorcode") else "a text is not UTF-8"
     return DamagedState(f"SQLite cannot read it: {cause}")
 
@@ -70,7 +73,9 @@ class Writer(Protocol):
         """Writes the checksums that have changed in memory."""
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
-        """Returns a context that speeds up checksum updates while refs are copied to a new fork."""
+        """Returns a context manager that speeds up checksum updates while refs are copied to a new
+        fork.
+        """
 
 
 class StateConnection(CheckingConnection):
@@ -86,6 +91,9 @@ class StateConnection(CheckingConnection):
         self._trusted_until = 0.0
 
     def check_span(self, table: str, first: Key, last: Key) -> None:
+        """Verifies the checksums of a table's rows with keys from `first` to `last`, unless they
+        were verified recently or checking is off.
+        """
         if not self.is_checking:
             return
         if (now := time.monotonic()) >= self._trusted_until:
@@ -99,6 +107,9 @@ class StateConnection(CheckingConnection):
                 self._trusted_spans.add(span)
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
+        """Returns a context manager that speeds up checksum updates while refs are copied to a new
+        fork.
+        """
         if self.writer is None:
             return super().copying_refs(source_id, fork_id)
         return self.writer.copying_refs(source_id, fork_id)

@@ -101,5 +101,5 @@ def schema_crc(connection: sqlite3.Connection) -> int:
 
 
 def encode_total(total: int) -> bytes:
-    """Serializes a sum of row hashes for `Head.total`."""
+    """Serializes the checksum of the whole state, a sum of row hashes, as 8 bytes."""
     return (total % HASH_MODULUS).to_bytes(8)

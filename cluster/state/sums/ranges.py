@@ -64,20 +64,22 @@ class TableRanges:
         return found
 
     def row_of(self, start: Key, range_hash: int, row_bytes: int) -> Key:
-        """Returns the SQL parameters with which `SAVE_SUM` stores a range's checksum."""
+        """Builds the row that stores the checksum and size of the key range that begins at
+        `start`.
+        """
         stored = STORED_SUM.pack(range_hash % HASH_MODULUS, row_bytes)
         return (self.table.name, *start, *self._unused_key, stored)
 
     def needs_resize(self, one: Range) -> bool:
-        """Returns whether this range must be split or merged after a change, or the cache is too
-        large.
+        """Returns whether a checksummed key range must be split or merged after a change, or too
+        many ranges are cached in memory.
         """
         is_large = one.row_bytes > self.table.range_bytes_max and not one.is_failing
         return is_large or not one.has_first_row or len(self._cached) > _CACHED_MAX
 
     def resize(self, changed: list[Range]) -> None:
-        """Merges each range whose first row was deleted into its predecessor, and splits the large
-        ones.
+        """Merges each checksummed key range whose first row was deleted into its predecessor, and
+        splits those that have grown too large.
 
         The sums of all ranges must have been saved.
         """
@@ -104,8 +106,8 @@ class TableRanges:
         return sum(STORED_SUM.unpack(stored)[0] for (stored,) in dropped)
 
     def rebuild(self, one: Range) -> int:
-        """Recomputes a saved range from its current rows, splitting it if needed; returns the
-        change of the total checksum.
+        """Recomputes the saved checksum of a key range from its current rows, splitting the range
+        if needed; returns the change of the total checksum.
         """
         self._forget(one)
         return self._save_parts(self._cut(one.start, one.stop)) - one.hash

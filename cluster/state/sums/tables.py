@@ -62,7 +62,7 @@ class Sum(NamedTuple):
     row_bytes: int = 0
 
     def plus(self, other: Sum) -> Sum:
-        """Returns the sum of the rows of both."""
+        """Returns the combined checksum and size of two sets of rows."""
         return Sum((self.hash + other.hash) % HASH_MODULUS, self.row_bytes + other.row_bytes)
 
 
@@ -90,12 +90,12 @@ class SummedTable:
 
     @functools.cached_property
     def range_bytes_max(self) -> int:
-        """The encoded size above which a range is split."""
+        """The size of encoded rows above which a key range with one checksum is split."""
         return _RANGE_BYTES_MAX_BY_TABLE.get(self.name, _RANGE_BYTES_MAX)
 
     @functools.cached_property
     def text_columns(self) -> list[int]:
-        """The positions of the TEXT columns among the hashed values."""
+        """The positions of the TEXT columns among those that go into a row's checksum."""
         return [number for number, kind in enumerate(self.types.values()) if kind == "TEXT"]
 
     @functools.cached_property
@@ -108,7 +108,9 @@ class SummedTable:
         return zlib.crc32(self.name.encode())
 
     def is_key(self, prefix: Row) -> bool:
-        """Returns whether values have the types of the key's first columns."""
+        """Returns whether the values in `prefix` have the types of the first columns of the table's
+        key.
+        """
         return all(map(isinstance, prefix, self._key_types, strict=False))
 
     def first_key(self, prefix: Key) -> Key:
@@ -133,7 +135,10 @@ class SummedTable:
         return crc * crc
 
     def sum_of(self, encoded: Sequence[bytes]) -> Sum:
-        """Returns the sum of `hash_of` over rows, without a Python call for each."""
+        """Returns the sum of the encoded rows' hashes, and their total size.
+
+        It equals the sum of `hash_of`, without a Python call for each row.
+        """
         crcs = list(map(zlib.crc32, encoded, itertools.repeat(self._crc_start)))
         return Sum(
             sum(map(operator.mul, crcs, crcs, strict=True)) % HASH_MODULUS, sum(map(len, encoded))
@@ -141,7 +146,8 @@ class SummedTable:
 
 
 def summed_tables(state_format: int | None = None) -> dict[str, SummedTable]:
-    """Returns all tables by name, with the columns that they have in a format, or in the newest.
+    """Describes all checksummed tables by name, with the columns that they have in `state_format`,
+    or else in the newest format.
 
     They come from this program's schema, because that of a state file may be damaged. A table's
     key is the same in all formats.
@@ -150,7 +156,9 @@ def summed_tables(state_format: int | None = None) -> dict[str, SummedTable]:
 
 
 def table_in(connection: sqlite3.Connection, name: str) -> SummedTable:
-    """Returns a table as a state's format has it."""
+    """Describes the checksummed table `name`, with the columns that it has in this state's
+    format.
+    """
     return summed_tables(format_of(connection))[name]
 
 

@@ -242,7 +242,9 @@ def _source(table: str, scopes: Collection[str] | None) -> tuple[str, list[str]]
 
 
 def grants_beyond(connection: Connection, column: str, value: str, count: int) -> list[int]:
-    """Returns a row if the `subject` or `scope` has more than `count` grants."""
+    """Returns a non-empty list if more than `count` grants have `value` in `column`, which is
+    `subject` or `scope`.
+    """
     query = f"SELECT 1 FROM grants WHERE {column} = ? LIMIT 1 OFFSET ?"
     return [one for (one,) in connection.execute(query, (value, count))]
 
@@ -296,7 +298,7 @@ def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
 
 
 def related_names(connection: Connection, subject: str) -> list[str]:
-    """Returns a user with its groups, or a group's members with all of their groups."""
+    """Returns a user's name and the names of its groups; for a group, those of each member."""
     check_indexed(connection, "group_members_by_group", subject)
     members = [row.name for row in users(connection, subject, "", -1)] or [subject]
     return [name for member in members for name in (member, *groups_of(connection, member))]
@@ -365,7 +367,9 @@ def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> 
 
 
 def policy_scope_pages(connection: Connection, kind: str) -> Iterator[list[str]]:
-    """Yields all pages of `policy_scopes`."""
+    """Yields, page by page, all repositories and folders that have a policy (a setting such as a
+    rule) of this kind.
+    """
     page = [""]
     while page := policy_scopes(connection, kind, page[-1], _PAGE):
         yield page
@@ -434,8 +438,8 @@ def revocations(connection: Connection, name: str, sub: str) -> list[int]:
 
 
 def revocations_before_rewind(connection: Connection, name: str, sub: str) -> list[int]:
-    """Returns the original times of the revocations for `sub` that were made before log time was
-    set back.
+    """Returns the original times at which the tokens of the issuer `name` for the subject `sub`
+    were revoked, for revocations made before an admin set log time back.
 
     They still cover the tokens that were valid at those times, which an issuer with the same wrong
     clock has signed.

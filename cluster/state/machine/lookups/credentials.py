@@ -26,7 +26,9 @@ class LoginPeriod(NamedTuple):
 
 
 def login_period(connection: Connection, user: str) -> list[LoginPeriod]:
-    """Returns one row with the user's period."""
+    """Returns a one-element list with the latest unbroken period in which the user has a valid
+    token or SSH key.
+    """
     logins = (row for row in credentials_of(connection, user) if not row.is_openpgp)
     expiries = (math.inf if row.expires_ms == NEVER_EXPIRES else row.expires_ms for row in logins)
     until_ms = max(expiries, default=0)
@@ -46,7 +48,9 @@ def expiring_users(
 
 
 def expiring_count(connection: Connection, from_ms: int, to_ms: int, life_ms: int) -> list[int]:
-    """Counts enabled users' credentials that expire in this period, after more than `life_ms`."""
+    """Counts the enabled users' tokens and keys that expire between `from_ms` and `to_ms`, and
+    whose lifetime exceeds `life_ms`.
+    """
     query = f"SELECT count(*) {_EXPIRING} AND expires_ms - credentials.created_ms > ?"
     return list(connection.execute(query, (from_ms, to_ms, life_ms)).fetchone())
 

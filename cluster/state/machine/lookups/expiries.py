@@ -25,7 +25,9 @@ class ExpiryRow(NamedTuple):
 def expiries_of(
     connection: sqlite3.Connection, repository_ids: Sequence[str], *, is_living: bool = True
 ) -> dict[str, ExpiryRow]:
-    """Returns the expiries of those live repositories that have one, or of the deleted ones."""
+    """Returns the expiry of each of these repositories that has one, by id: of the live ones, or of
+    the deleted ones if `is_living` is false.
+    """
     if not has_format(connection, WORK_FORMAT):
         return {}
     check_each(connection, "ends", repository_ids)

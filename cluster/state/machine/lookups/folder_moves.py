@@ -22,7 +22,9 @@ def unfinished_moves(connection: Connection) -> list[FolderMove]:
 
 
 def overlap(one: FolderMove, other: FolderMove) -> bool:
-    """Returns whether a folder of one move is, or contains, a folder of the other."""
+    """Returns whether two folder moves conflict: the source or target of one is, or contains, the
+    source or target of the other.
+    """
     return any(
         first.startswith(second) or second.startswith(first)
         for first in (one.source, one.target)

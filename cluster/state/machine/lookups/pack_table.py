@@ -55,7 +55,10 @@ def live_packs(connection: sqlite3.Connection) -> Iterator[PackLocation]:
 def live_packs_page(
     connection: sqlite3.Connection, after: PackLocation | None, digest: bytes | None = None
 ) -> list[PackLocation]:
-    """Returns the next page of `live_packs`, only with `digest` if given. Empty at the end.
+    """Returns the next page of packs of the repositories that are live or can be undeleted, only
+    those with `digest` if given.
+
+    Empty at the end.
 
     The order is that of the table's key, so the pages miss no pack that was live all the time.
     """
@@ -79,7 +82,7 @@ def is_live(connection: sqlite3.Connection, location: PackLocation) -> bool:
 
 
 def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) -> bool:
-    """Returns whether the pack is in the set of the repository, which may be deleted."""
+    """Returns whether the pack belongs to the repository, even if that repository is deleted."""
     check_rows(connection, "packs", repository_id, digest)
     query = "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?"
     return connection.execute(query, (repository_id, digest)).fetchone() is not None
@@ -127,7 +130,8 @@ def live_additions(
 
 
 def live_totals(connection: sqlite3.Connection) -> tuple[int, int]:
-    """Returns how many packs `live_packs` gives, and the bytes of their files.
+    """Returns the number and the total file size of the packs of the repositories that are live or
+    can be undeleted.
 
     SQLite reads the whole table for this, without holding the interpreter.
     """
@@ -233,7 +237,8 @@ def merged_packs(
 
 
 def check_removals(connection: sqlite3.Connection, digests: Sequence[bytes]) -> None:
-    """Verifies the checksums of the `removed_packs` rows that may keep these files on disk.
+    """Verifies the checksums of the rows that record when these packs were removed from
+    repositories, which decide how long their files stay on disk.
 
     Raises DamagedState.
 

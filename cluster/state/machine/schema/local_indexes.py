@@ -64,7 +64,9 @@ _INDEXES = {
 
 
 def create_missing(connection: sqlite3.Connection, only_format: int | None = None) -> None:
-    """Creates the missing indexes of all tables, or of those that `only_format` added."""
+    """Creates the optional SQLite indexes that this replica lacks: on all tables, or only on those
+    that the state format `only_format` added.
+    """
     for name, (since, definition) in _INDEXES.items():
         if only_format in (None, since) and formats.has_format(connection, since):
             connection.execute(f"CREATE INDEX IF NOT EXISTS local_{name} ON {definition}")

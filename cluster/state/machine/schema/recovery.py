@@ -99,7 +99,8 @@ def purged_repositories(connection: sqlite3.Connection) -> list[str]:
 
 
 def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_ms: int) -> int:
-    """Returns the log time up to which deletions have outlived `retention_ms`.
+    """Returns the log time at or before which a deletion must have happened for its retention
+    period `retention_ms` to be over.
 
     A restore starts every retention again.
     """
@@ -117,7 +118,9 @@ def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_
 def whole_entries(
     connection: sqlite3.Connection, table: HistoryTable, first_index: int, count: int
 ) -> sqlite3.Cursor:
-    """Selects `count` history rows from `first_index` on, plus the rest of the last log entry."""
+    """Selects `count` rows of a history table from log index `first_index` on, plus any others from
+    the same log entry as the last one.
+    """
     order = "log_index, repository_id, counter" if table == "transactions" else "log_index"
     return connection.execute(
         f"SELECT * FROM {table} WHERE log_index BETWEEN ?1 AND coalesce("  # noqa: S608

@@ -46,15 +46,17 @@ class CheckingConnection(sqlite3.Connection):
         """
 
     def copying_refs(self, source_id: str, fork_id: str) -> AbstractContextManager[None]:
-        """Returns a context that speeds up checksum updates while refs are copied to a new fork."""
+        """Returns a context manager that speeds up checksum updates while refs are copied to a new
+        fork.
+        """
         return nullcontext()
 
 
 def copying_refs(
     connection: sqlite3.Connection, source_id: str, fork_id: str
 ) -> AbstractContextManager[None]:
-    """Returns a context that speeds up checksum updates while a repository's refs are copied to a
-    new fork.
+    """Returns a context manager that speeds up checksum updates while a repository's refs are
+    copied to a new fork.
 
     Raises DamagedState.
 
@@ -94,7 +96,8 @@ def check_each(
 def check_page(
     connection: sqlite3.Connection, table: str, columns: str, first: Key, count: int
 ) -> None:
-    """Verifies the checksums of `count` rows after the key `first`, or of all if it is negative.
+    """Verifies the checksums of a table's next `count` rows after the key `first`, or of all later
+    rows if `count` is negative.
 
     `columns` begin the table's key. Only the last one varies, and `first` may leave it out.
     """

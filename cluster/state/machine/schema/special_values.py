@@ -47,5 +47,7 @@ NOT_YET: Final = 0
 
 
 def erased_at(time_ms: int) -> int:
-    """Returns the `removed_ms` of a file that is erased at this log time."""
+    """Returns the sentinel for the column `removed_ms` that marks a file as erased at this log
+    time: the negated time.
+    """
     return -time_ms
