@@ -33,7 +33,7 @@ Send = Callable[[PeerAddress, Progress], Copying]
 
 
 class Copy(NamedTuple):
-    """A running copy to one replica."""
+    """A running transfer of a pack or LFS file to one replica: its task and its progress."""
 
     task: asyncio.Task[None]
     progress: Progress
@@ -64,7 +64,9 @@ class Copies:
         self._advanced_at = 0.0
 
     def start(self, replica: log_pb2.Replica, send: Send) -> None:
-        """Starts a copy to a replica."""
+        """Starts sending the pack or LFS file to one replica in the background, by calling
+        `send`.
+        """
         progress = Progress()
         task = self.spawn(send(_address(replica), progress))
         self.running[replica.replica_id] = Copy(task, progress)
@@ -99,7 +101,8 @@ class Copies:
         )(coming)
 
     async def to_majority(self, timeout_s: float, waiting: Callable[[], None]) -> Sequence[str]:
-        """Copies the file until the leader and a majority have it; returns and raises as `result`.
+        """Copies a pack or LFS file until the leader and a majority have it, and returns the nodes
+        that do; raises Unavailable if they are too few.
 
         `timeout_s` ends the retries, but no copy that makes progress. Calls `waiting()` often.
         """
@@ -120,7 +123,10 @@ class Copies:
         return holders
 
     def result(self) -> Sequence[str]:
-        """Returns the nodes that hold the file. Raises Unavailable if they are not enough."""
+        """Returns the nodes that have the pack or LFS file.
+
+        Raises Unavailable unless they include the leader and a majority.
+        """
         status = self.status()
         replicas = status.configuration.replicas
         if self.is_majority_with_leader(self.holders):
@@ -143,7 +149,7 @@ class Copies:
         )
 
     async def wait(self) -> None:
-        """Waits briefly for a transfer to finish, and then calls `update`."""
+        """Waits briefly for a transfer to finish, and then collects the results with `update`."""
         tasks = [copy.task for copy in self.running.values()]
         if tasks:
             await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
@@ -217,8 +223,8 @@ class Copies:
         return [one for one, trip_s in trips_s.items() if trip_s >= near_s]
 
     def expected_holders(self, counts: Callable[[Progress], bool] = lambda _: True) -> set[str]:
-        """Returns the replicas that have the file, those whose transfer satisfies `counts`, and
-        those that will pull it from them.
+        """Returns the replicas that have the file or are expected to get it: by a transfer whose
+        progress satisfies `counts`, or by pulling it from another such replica.
         """
         found = self.holders | {one for one, copy in self.running.items() if counts(copy.progress)}
         return found | {one for one, source in self._sources.items() if source in found}

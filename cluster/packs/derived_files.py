@@ -59,7 +59,11 @@ class IncomingDerived:
         return bool(self._files)
 
     def take(self, chunk: peer_pb2.DerivedChunk) -> None:
-        """Appends a chunk to its file. Drops unknown kinds and files that do not fit. Blocks."""
+        """Appends a received chunk to a file that a peer computed from a pack, such as its commit
+        graph.
+
+        Drops unknown kinds and files that do not fit. Blocks.
+        """
         if chunk.kind not in DERIVED_KINDS:
             return
         self._left -= len(chunk.data)
@@ -74,14 +78,21 @@ class IncomingDerived:
             self._drop(chunk.kind)
 
     def stage(self, digest: bytes) -> None:
-        """Moves the received derived files next to their pack in quarantine. Blocks."""
+        """Moves the received files that a peer computed from a pack next to that pack in
+        quarantine.
+
+        Blocks.
+        """
         for kind, path in list(self._files.items()):
             with contextlib.suppress(OSError):
                 path.replace(self._layout.quarantine_derived(digest, kind))
                 del self._files[kind]
 
     def discard(self) -> None:
-        """Removes the received files that were not staged. Blocks."""
+        """Deletes the received files that were not moved next to their pack in quarantine.
+
+        Blocks.
+        """
         for kind in list(self._files):
             self._drop(kind)
 

@@ -91,7 +91,10 @@ class DurablePacks:
         return (group, digest) in self._coming
 
     def discard(self, group: int, digest: bytes) -> None:
-        """Forgets a pack. Call this before the files of its last copy are unlinked."""
+        """Records that this node no longer holds a pack durably.
+
+        Call this before the files of its last copy are unlinked.
+        """
         with self._lock:
             self._digests.get(group, set()).discard(digest)
             self._discarded[group, digest] = None

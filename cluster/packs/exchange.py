@@ -83,7 +83,7 @@ class PeerLinks:
 
 
 def layout_of(layouts: Mapping[int, GroupLayout], group: int) -> GroupLayout:
-    """Returns the layout of the group that a request names. Raises NotFound."""
+    """Returns the paths of a group's folders on this node. Raises NotFound."""
     layout = layouts.get(group)
     if layout is None:
         raise NotFound(f"group {group} is not on this node")
@@ -97,7 +97,10 @@ async def reading(
     header: peer_pb2.PackHeader,
     offset: int = 0,
 ) -> AsyncIterator[PackReader]:
-    """Opens a pack for reading during the block. Raises NotFound."""
+    """Opens the pack or LFS file that `header` names, for reading inside the `async with` block.
+
+    Raises NotFound.
+    """
     reader = PackReader(layout_of(layouts, header.group), header, offset)
     try:
         await files.read(reader.open)
@@ -113,7 +116,7 @@ class _TransferOutcome:
 
 @contextlib.contextmanager
 def observe(metrics: ClusterMetrics, action: str) -> Iterator[_TransferOutcome]:
-    """Records the duration and the outcome of the transfer in the block."""
+    """Records the duration and the outcome of the pack transfer in the `with` block as metrics."""
     outcome = _TransferOutcome()
     started = time.perf_counter()
     try:

@@ -80,7 +80,9 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
 
 
 def read_scope(command: log_pb2.Command) -> str:
-    """Returns the repository whose reads must wait for the command; see `PackGate.scope`."""
+    """Returns which reads must wait until the command is applied: those of one repository (its id),
+    all (`EVERY_SCOPE`), or none ("").
+    """
     if command_kind(command) in ("stored", "release", "cut_history", "empty_tombstones"):
         return ""  # they change how long and where data is kept, and no ref, object or setting
     return command_scope(command) or EVERY_SCOPE
@@ -97,7 +99,9 @@ def inline_packs_of(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
 
 
 def pack_header(group: int, need: PackNeed | PackLocation) -> peer_pb2.PackHeader:
-    """Returns the pack's header as a message of the peer API."""
+    """Builds the protobuf message that identifies a pack to a peer: its group, repository, digests
+    and sizes.
+    """
     return peer_pb2.PackHeader(
         group=group,
         digest=need.digest,
@@ -181,7 +185,9 @@ class StagedPackGate:
         return all(self._is_lost(group, need.digest) for need in needs)
 
     def scope(self, data: bytes) -> str:
-        """Returns which reads must wait for the command; see `read_scope`."""
+        """Returns which reads must wait until a serialized command is applied: those of one
+        repository (its id), all (`EVERY_SCOPE`), or none ("").
+        """
         return read_scope(decode_command(data))
 
     def may_use_reserve(self, data: bytes) -> bool:

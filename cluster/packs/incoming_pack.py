@@ -60,7 +60,9 @@ class IncomingPack:
             self._batch, self._batch_size = [], 0
 
     async def finish(self) -> None:
-        """Writes the last batch, then checks and syncs the pack, all in one call to a thread."""
+        """Writes the remaining buffered chunks, then verifies and syncs the pack, all in one call
+        to a thread.
+        """
         await self._settle()
         await self._run(self._writer.finish, self._batch)
 

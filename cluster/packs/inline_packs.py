@@ -38,7 +38,10 @@ _ENTRY_BYTES_MIN = 1024  # a smaller one holds no index: that begins with 256 nu
 
 
 def sync_packs_now(layout: GroupLayout, store: StateStore) -> None:
-    """Syncs the inline packs applied so far, and records the log index that this covers. Blocks.
+    """Syncs the files of the packs that arrived inside applied log entries (inline packs), and
+    records the log index that this covers.
+
+    Blocks.
 
     Raises FatalError.
     """
@@ -99,8 +102,8 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
 
 
 def restore_written_packs(layout: GroupLayout, journal: Journal) -> None:
-    """Rewrites and syncs, from the journal, the unsynced inline packs whose files exist, without
-    reading the state.
+    """Rewrites and syncs the existing but unsynced files of packs that arrived inside log entries,
+    using only the journal and not the state.
 
     A repair's snapshot would otherwise link a file that a power cut has torn into other
     repositories. Blocks.

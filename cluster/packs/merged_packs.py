@@ -27,7 +27,8 @@ _WAIT_S_MAX = 18.0
 
 
 class MergedPacks:
-    """Deletes the packs that a consolidation has replaced early, while the disk is low on space.
+    """Deletes the packs that a consolidation has replaced before their retention ends, while disk
+    space is low.
 
     Runs in the core's event loop.
     """

@@ -72,7 +72,10 @@ class PackWriter:
         ]
 
     def write(self, chunks: Iterable[bytes]) -> None:
-        """Appends to the pack, then to the index. Raises InvalidArgument past the sizes."""
+        """Writes received bytes to the pack file and, once that is complete, to its index file.
+
+        Raises InvalidArgument past the sizes.
+        """
         with self._lock:
             self._write(chunks)
 
@@ -232,7 +235,9 @@ class PackReader:
 
 
 def read_small(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
-    """Reads a small pack followed by its index; empty unless its repository's folder has them."""
+    """Returns the bytes of a small pack followed by those of its index; empty unless its
+    repository's folder has both.
+    """
     for parent in (layout.repositories, layout.retired) if header.repository_id.isalnum() else ():
         stem = f"{pack_folder(parent, header.repository_id)}/pack-{header.digest.hex()}"
         with (
@@ -247,8 +252,8 @@ def read_small(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
 def stage_small(
     layout: GroupLayout, packs: Iterable[tuple[peer_pb2.PackHeader, bytes]]
 ) -> set[bytes]:
-    """Verifies small packs (results of `read_small`), writes the valid ones durably into
-    quarantine, and returns their digests.
+    """Verifies small packs, each given as its bytes followed by its index, writes the valid ones
+    durably into quarantine, and returns their digests.
 
     Raises OSError.
     """

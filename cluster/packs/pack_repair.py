@@ -138,7 +138,7 @@ class PackRepair:
             self.close()
 
     def close(self) -> None:
-        """Closes the readers. A caller of `run` need not call this."""
+        """Closes the connections to the groups' states. A caller of `run` need not call this."""
         for reader in self._readers.values():
             reader.close()
 
@@ -161,7 +161,9 @@ class PackRepair:
                 self._counted[group] = applied
 
     async def scan(self, group: int, *, is_urgent: bool = True) -> None:
-        """Finds what is missing in a group, page by page, and fetches it."""
+        """Finds the packs and LFS files that a group's state lists but this disk lacks, and fetches
+        them from other nodes.
+        """
         reader, known, scan = self._readers[group], _Known(), ScanPace()
         was_missing = bool(self._known.get(group, known).missing)
         page: list[PackLocation] = []

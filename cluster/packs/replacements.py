@@ -1,4 +1,5 @@
-"""Verifies each pack that replaces other packs on this node (cluster/DESIGN.md, invariant 7).
+"""Verifies on this node that a merged or pruned pack loses no needed object of the packs that it
+replaces (cluster/DESIGN.md, invariant 7).
 
 The node that proposes ReplacePacks or Prune built the new pack. Before this node says that it holds
 that pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process
@@ -75,9 +76,13 @@ class _Proof:
 
 
 class CheckObserver(Protocol):
-    """Receives the outcome and the duration of each check of a replacement pack."""
+    """Receives the outcome and the duration of each check that a merged or pruned pack loses no
+    needed object.
+    """
 
-    def replacement_checked(self, outcome: str, seconds: float) -> None: ...
+    def replacement_checked(self, outcome: str, seconds: float) -> None:
+        """Records the outcome and the duration of one check of a merged or pruned pack."""
+        ...
 
 
 class ColdPacks(Protocol):
@@ -97,7 +102,7 @@ class ColdPacks(Protocol):
 
 
 def replacement_of(command: log_pb2.Command) -> Replacement | None:
-    """Returns the body of a command that replaces packs; None for any other command."""
+    """Returns the `ReplacePacks` or `Prune` message in a command; None for any other command."""
     match command.WhichOneof("kind"):
         case "replace_packs":
             return command.replace_packs
@@ -141,7 +146,9 @@ class ReplacementChecks:
         self._votes = votes
 
     async def close(self) -> None:
-        """Cancels the running checks, and closes the readers."""
+        """Cancels the running checks of merged or pruned packs, and closes the connections to the
+        state.
+        """
         tasks = list(self._running.values())
         for task in tasks:
             task.cancel()
@@ -152,7 +159,8 @@ class ReplacementChecks:
             reader.close()
 
     def passed(self, group: int, body: Replacement) -> bool:
-        """Returns whether this node has verified the replacement packs successfully.
+        """Returns whether this node has already verified that the new packs of a merge or prune
+        lose no needed object.
 
         Any thread; never blocks.
         """

@@ -126,7 +126,8 @@ class Scrubber:
         self._from_store = from_store
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """Reports the progress of the scrub; with `start`, begins a pass unless a full one runs.
+        """Reports the progress of the scrub; if the request sets `start`, first begins a scrub of
+        all packs, unless a full one is running.
 
         Returns a copy, so that the caller's additions do not appear in the next answer.
         """

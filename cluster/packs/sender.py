@@ -100,7 +100,7 @@ class PackSender:
         progress: Progress,
         is_grown: Callable[[], bool],
     ) -> None:
-        """Copies a file to `peer` like `stage`, while the file is still arriving here."""
+        """Uploads a file into the quarantine of `peer` while this node is still receiving it."""
         growing = peer_pb2.PackHeader(growing=True)
         growing.MergeFrom(header)
         with observe(self._metrics, "stage_out"):
@@ -144,7 +144,10 @@ class PackSender:
     async def stage_lfs_files(
         self, peer: PeerAddress, progress: Progress, request: peer_pb2.StageLfsFilesRequest
     ) -> None:
-        """Copies the files to `peer`; durable there on return. Raises as `stage`."""
+        """Sends the LFS files in `request` to `peer`, and returns once they are durable there.
+
+        Raises as `stage`.
+        """
         with observe(self._metrics, "stage_out"):
             timeout_s = self._limits.silence_s + request.ByteSize() / UNARY_BYTES_PER_S_MIN
             with _calling(peer, self._links.stub(peer).StageLfsFiles(request)) as call:

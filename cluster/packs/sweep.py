@@ -418,8 +418,8 @@ class Sweeper:
     async def let_go(
         self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int
     ) -> set[bytes]:
-        """Releases the packs that neither the log nor a snapshot needs: removes them from
-        `DurablePacks`, and returns them.
+        """Returns those of `digests` that neither the log nor a snapshot needs, and marks them as
+        no longer held by this node, so that their files may be deleted.
 
         The caller holds the group's lock, and has just asked `packs_in_log`.
         """
@@ -764,7 +764,9 @@ def _digest_of(text: str) -> bytes | None:
 
 
 def with_inodes(*paths: Path) -> tuple[tuple[Path, int], ...]:
-    """Returns the existing paths with their inodes, as `remove_files` takes them."""
+    """Returns (path, inode) for the paths that exist, so that a later removal can skip a file that
+    was replaced meanwhile.
+    """
     found = []
     for path in paths:
         with contextlib.suppress(FileNotFoundError):

@@ -66,7 +66,10 @@ class Watchdog:
     progress: Progress
 
     async def wait[T](self, step: Awaitable[T]) -> T:
-        """Awaits one read or write. Raises AioRpcError if the peer is gone, or silent too long."""
+        """Awaits one read or write of a file transfer, under the idle timeout.
+
+        Raises AioRpcError if the peer is gone, or silent too long.
+        """
         loop, began, unreached = asyncio.get_running_loop(), time.monotonic(), 0
         timer: asyncio.TimerHandle
 
@@ -96,7 +99,9 @@ class Watchdog:
         return result
 
     async def each[T](self, messages: AsyncIterable[T]) -> AsyncIterator[T]:
-        """Yields the peer's messages, and raises as `wait` does."""
+        """Yields the messages of a peer's stream; raises AioRpcError if the peer is gone, or silent
+        too long.
+        """
         iterator = aiter(messages)
         while (message := await self.wait(anext(iterator, None))) is not None:
             self.received_at[self.node] = time.monotonic()
