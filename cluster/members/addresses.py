@@ -73,8 +73,8 @@ async def call_founders(
     places: Sequence[PeerAddress],
     own_address: str,
 ) -> None:
-    """Announces this member's address to the configured nodes (`places`) forever, in case one of
-    them has lost its disk.
+    """Keeps announcing this member's address to the nodes in its configuration file, so that one
+    that has lost its disk can find the cluster again.
 
     If only later nodes have their disks, the founders' configuration names no member.
     """

@@ -70,7 +70,8 @@ class CertificateWatch:
         seconds_left.set_function(lambda: (self.credentials.expires_at - now()).total_seconds())
 
     async def run(self) -> None:
-        """Calls `refresh` every few seconds, forever.
+        """Checks every few seconds, forever, whether the node's certificate must be renewed or
+        reloaded.
 
         A timer for the renewal's date would miss a stepped clock.
         """
@@ -91,8 +92,8 @@ class CertificateWatch:
         self._warn_daily()
 
     def reports(self) -> Iterator[core_pb2.CoreCertificate]:
-        """Yields status reports on the node's certificate, its CA, and the copy of the CA in the
-        `ClusterRecord`.
+        """Yields status reports on the node's certificate, its CA, and the copy of the CA that is
+        kept outside the nodes' disks (`ClusterRecord`).
         """
         yield certificate_report(
             "node",

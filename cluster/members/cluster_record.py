@@ -54,10 +54,13 @@ class ClusterRecord(Protocol):
     ca_pem: bytes  # the record's copy of the CA for clients, as last read; may be empty
 
     async def read(self) -> Founding | None:
-        """Returns what the record holds, or None if it is empty."""
+        """Returns the cluster id and the founding replicas that are recorded outside the nodes'
+        disks, or None if none are.
+        """
 
     async def fill(self, founding: Founding) -> Founding:
-        """Writes the cluster's founding to the record atomically, if the record is empty.
+        """Atomically records the cluster id and the founding replicas outside the nodes' disks,
+        unless a cluster is already recorded.
 
         Returns what the record holds afterwards.
         """
@@ -66,7 +69,8 @@ class ClusterRecord(Protocol):
 async def keep_filled(
     record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
 ) -> None:
-    """Writes this cluster's founding to the record whenever the record is empty, forever.
+    """Writes this cluster's id and founding replicas to their external record, such as a ConfigMap,
+    whenever that is empty, forever.
 
     The cluster may have been restored, or be older than the record.
     """

@@ -144,7 +144,11 @@ def founders_authority(files: TlsFiles, now: datetime.datetime) -> Issued:
 
 
 def enrol_with_secret(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> None:
-    """Makes this node's certificate with the CA of the shared secret. Raises ConfigError."""
+    """Issues this node's certificate, with the CA that all founders derive from the bootstrap
+    secret.
+
+    Raises ConfigError.
+    """
     assert files.ca_key is not None, "the configuration demands it"
     with files.locked():
         _issue(files, shared_authority(files, secret_file, now), now)
@@ -230,7 +234,7 @@ def renew_if_due(files: TlsFiles, now: datetime.datetime, logged_error: str = ""
 
 
 def renew(files: TlsFiles, now: datetime.datetime) -> None:
-    """Signs another certificate for the same key.
+    """Replaces this node's certificate by a newly signed one for the same private key.
 
     Raises:
         ConfigError: this node has no CA key, the CA has expired, or files do not fit.
@@ -247,7 +251,10 @@ def renew(files: TlsFiles, now: datetime.datetime) -> None:
 def extend_authority(
     files: TlsFiles, now: datetime.datetime
 ) -> tuple[datetime.datetime, datetime.datetime]:
-    """Extends the CA in its file, and returns its old and its new expiry. Other CAs there stay.
+    """Extends the validity of the CA certificate in its file, and returns its old and its new
+    expiry.
+
+    Other CAs there stay.
 
     Raises:
         ConfigError: this node has no CA key, or cannot sign this CA.

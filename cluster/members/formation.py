@@ -71,11 +71,15 @@ class PeerCalls(Protocol):
 
     async def identify(
         self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
-    ) -> peer_pb2.IdentifyResponse: ...
+    ) -> peer_pb2.IdentifyResponse:
+        """Asks a peer for its name, replica id and cluster."""
+        ...
 
     async def rejoin(
         self, peer: PeerAddress, request: peer_pb2.RejoinRequest, timeout_s: float
-    ) -> peer_pb2.RejoinResponse: ...
+    ) -> peer_pb2.RejoinResponse:
+        """Asks a member to admit this node again as a new replica, after the loss of its disk."""
+        ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +104,9 @@ class FormationPlan:
 
     @property
     def digest(self) -> bytes:
-        """Hashes the expected founders, for nodes to compare; empty if none is expected."""
+        """Hashes the configured number and addresses of the founding nodes, so that nodes can check
+        that they agree; empty if no number is configured.
+        """
         if not self.expect:
             return b""
         text = "\n".join([str(self.expect), *sorted(self.contacts)])
@@ -156,7 +162,8 @@ class Formation:
             self._callers = [*self._callers, caller][-_CALLERS_MAX:]
 
     async def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
-        """Returns whether the replica that asks has this node's bootstrap secret.
+        """Returns whether a request to rejoin proves that its sender has this node's bootstrap
+        secret.
 
         Raises Unavailable.
         """

@@ -110,8 +110,12 @@ class Comparison(NamedTuple):
 
 
 def compare(one: LogSummary, other: LogSummary, *, may_be_restored: bool) -> Comparison:
-    """Compares two logs. If their disks `may_be_restored`, a replaced change may have been
-    acknowledged by a majority that has forgotten it, so it counts as another history."""
+    """Compares two logs of one Raft group, and returns whether one continues the other, or where
+    they diverge.
+
+    If their disks `may_be_restored`, a replaced change may have been acknowledged by a majority
+    that has forgotten it, so it counts as another history.
+    """
     shared_index, shared_ms = 0, 0
     for index in sorted(one.marks.keys() & other.marks.keys()):
         ours, theirs = one.marks[index], other.marks[index]

@@ -1,4 +1,4 @@
-"""Recovery after a majority is permanently lost: one survivor starts a new cluster.
+"""Recovery after a majority is permanently lost: one surviving node starts a new cluster.
 
 Reads the data directory of a stopped node: what a survivor knows, and what it cannot know.
 cluster/backup/site/takeover.py then changes the directory. It writes the file `recovering` first
@@ -81,12 +81,14 @@ class Survivor:
 
     @property
     def reach(self) -> tuple[tuple[int, int], ...]:
-        """Returns (term, index) of the survivor's last log entry in each group (Raft 5.4.1)."""
+        """Returns (term, index) of the last log entry of each group on this surviving node's disk
+        (Raft 5.4.1).
+        """
         return tuple((g.last_term, g.last_index) for g in self.groups)
 
 
 def require_one_cluster(survivors: Sequence[Survivor]) -> None:
-    """Raises Rejected if the survivors are of different clusters."""
+    """Raises Rejected if the surviving nodes' data directories belong to different clusters."""
     first = survivors[0]
     for other in survivors:
         if other.cluster_id != first.cluster_id:
@@ -99,8 +101,11 @@ def require_one_cluster(survivors: Sequence[Survivor]) -> None:
 
 
 def furthest(survivors: Sequence[Survivor]) -> Survivor:
-    """Returns the first survivor whose log is behind no other in any group. They must have one
-    history. Raises Rejected if there is no such survivor."""
+    """Returns the first surviving node whose log is at least as up to date as all others, in every
+    group.
+
+    They must have one history. Raises Rejected if there is no such survivor.
+    """
 
     def is_behind(one: Survivor, other: Survivor) -> bool:
         return any(trail.is_behind(other.trails[group]) for group, trail in one.trails.items())
@@ -223,7 +228,9 @@ async def inspect_disk(
 async def copy_states(
     data_dir: Path, paths: Mapping[int, Path], scratch: Path | None = None
 ) -> dict[int, list[Entry]]:
-    """Copies each group's state to its path, in a new folder. Returns the entries that follow."""
+    """Copies each group's state from a stopped node's data directory to the given path in a new
+    folder, and returns the log entries that it has not applied.
+    """
     tails = {}
     async with _opened(data_dir, list(paths), scratch) as disk:
         for group, path in paths.items():
@@ -327,6 +334,9 @@ class Recovering:
 
     @classmethod
     def read(cls, data_dir: Path) -> Recovering | None:
+        """Loads the progress of an interrupted cluster recovery from `data_dir`; None if there is
+        none.
+        """
         path = data_dir / _RECOVERING
         try:
             stored = json.loads(path.read_bytes())
@@ -339,6 +349,7 @@ class Recovering:
             raise Rejected(f"{path} is damaged ({error})", unchanged=True) from error
 
     def save(self, data_dir: Path) -> None:
+        """Durably writes the progress of the cluster recovery into `data_dir`."""
         survivor = self.survivor and dataclasses.replace(self.survivor, trails={})
         stored = dataclasses.asdict(dataclasses.replace(self, survivor=survivor))
         text = json.dumps(stored, default=str)
@@ -346,6 +357,7 @@ class Recovering:
 
     @staticmethod
     def remove(data_dir: Path) -> None:
+        """Durably deletes the file that marks a cluster recovery as unfinished."""
         (data_dir / _RECOVERING).unlink()
         fsync_dir(data_dir)
 

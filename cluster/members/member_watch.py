@@ -77,7 +77,9 @@ class MemberWatch:
         self._advanced_at: dict[tuple[str, int], float] = {}
 
     async def run(self) -> None:
-        """Follows each member in a task of its own, so that a slow one delays no other."""
+        """Polls each other member's status forever, in a task of its own, so that a slow one delays
+        no other.
+        """
         tasks: dict[PeerAddress, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:
@@ -117,7 +119,10 @@ class MemberWatch:
         return now - min((c[0][1] for c in self._commits.values() if c), default=now)
 
     def note_commits(self, status: core_pb2.CoreStatus) -> None:
-        """Records a member's commit indexes. A node that waits for a pack does not know them."""
+        """Records the commit indexes that a member reports, to measure this node's lag.
+
+        A node that waits for a pack does not know them.
+        """
         for group in status.groups:
             commits = self._commits.setdefault(group.group, collections.deque())
             if not commits or (commits[-1][0] < group.commit_index and len(commits) < _COMMITS_MAX):

@@ -25,9 +25,14 @@ class Reachable(Protocol):
     @property
     def metrics_url(self) -> str: ...
     @property
-    def version(self) -> str: ...
+    def version(self) -> str:
+        """The release of quorepo that this node runs."""
+        ...
+
     @property
-    def formation(self) -> FormationPlan: ...
+    def formation(self) -> FormationPlan:
+        """The settings that say how this node founds or joins its cluster."""
+        ...
 
 
 async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Event) -> bool:

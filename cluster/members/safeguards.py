@@ -91,7 +91,8 @@ class SafeguardWatch:
             self._save(self.known)
 
     def in_force(self) -> Safeguards:
-        """Returns the effective settings: the strictest of all members.
+        """Returns the effective settings for hidden refs and retention: the strictest of all
+        members.
 
         Nothing is swept while they are incomplete.
         """
@@ -111,7 +112,7 @@ class SafeguardWatch:
         ask: Callable[[], Awaitable[Collection[CoreStatus]]],
         last_answers: Callable[[], Collection[CoreStatus]],
     ) -> None:
-        """Polls the members' settings until it is cancelled.
+        """Polls the other members' settings for hidden refs and retention, until it is cancelled.
 
         Args:
             others: returns the other members; None while this node's log does not show it as one.
@@ -124,7 +125,9 @@ class SafeguardWatch:
             await next_tick(_FIRST_INTERVAL_S if self.known.incomplete else _INTERVAL_S)
 
     async def hear(self, others: Collection[str], statuses: Collection[CoreStatus]) -> None:
-        """Updates the other members' settings from their statuses, and saves them."""
+        """Reads the other members' settings for hidden refs and retention from their statuses, and
+        saves them.
+        """
         answers = {status.node: status.safeguards.members for status in statuses}
         # A member's own word counts most, and hearsay only for one that this node has never heard.
         found = {name: one for members in answers.values() for name, one in members.items()}

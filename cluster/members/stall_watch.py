@@ -28,16 +28,22 @@ class StallWatch:
         self.apply_wait_ms = 0
 
     async def run(self, host: RaftHost, groups: Sequence[int]) -> None:
+        """Periodically updates for how long the edge process and the apply thread have been
+        stalled, forever.
+        """
         while True:
             await next_tick(_TICK_MS / 1000)
             self.tick(host.status(group) for group in groups)
 
     def note_edge(self) -> None:
-        """Records that the edge has reported."""
+        """Resets the time for which the edge process has been silent, because it has just reported
+        to the core.
+        """
         self.edge_silent_ms = 0
 
     def tick(self, groups: Iterable[GroupStatus]) -> None:
-        """Adds one interval to the stall times.
+        """Adds one polling interval to the edge process's silence, and to the apply thread's stall
+        if it has committed entries but made no progress.
 
         Entries that the log lacks, as during a copy, do not count.
         """
