@@ -14,7 +14,9 @@ _MEMBER = "crc32"
 
 
 def encode_checked(document: Mapping[str, Any], indent: int | None = None) -> bytes:
-    """Returns the content of a file. All keys in `document` must be strings."""
+    """Encodes `document` as JSON, with its checksum in an added `crc32` field. All keys in
+    `document` must be strings.
+    """
     return json.dumps({**document, _MEMBER: _checksum(document)}, indent=indent).encode() + b"\n"
 
 
@@ -29,7 +31,7 @@ def decode_checked(content: bytes) -> dict[str, Any]:
 
 
 def has_checksum(content: bytes) -> bool:
-    """Returns whether a file that `decode_checked` accepts has a checksum."""
+    """Returns whether a valid JSON document has a `crc32` checksum field."""
     return _MEMBER in json.loads(content)
 
 

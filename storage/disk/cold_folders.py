@@ -33,8 +33,8 @@ def folder_of(layout: GroupLayout, repository_id: str) -> Path:
 
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
-    """Yields the Unix time of each folder's last use, with its repository's id. 0 for a deleted
-    one. A living repository's folder is left out if eviction has taken all its packs.
+    """Yields (Unix time of last use, id) for each repository on this disk; the time is 0 for a
+    deleted one. A living repository is left out if eviction has taken all its packs.
     """
     yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
     for repository_id in names_in(layout.repositories, ".git"):
@@ -61,8 +61,10 @@ def pack_sizes(folder: Path) -> dict[bytes, int]:
 
 
 def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
-    """Unlinks the packs and their derived files, and removes an emptied folder. A pack that a
-    power cut brings back is whole, so the unlinks need no sync."""
+    """Deletes these packs and their derived files, such as commit graphs, from a repository's
+    folder, and removes an emptied folder. A pack that a power cut brings back is whole, so the
+    unlinks need no sync.
+    """
     for digest in digests:
         pack = folder / _PACKS / f"pack-{digest.hex()}.pack"
         derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS + FORMER_KINDS)

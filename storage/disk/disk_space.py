@@ -114,8 +114,8 @@ _spares: dict[Path, _Spare] = {}
 
 
 def keep_spare(data_dir: Path) -> None:
-    """Registers the preallocated spare space in `data_dir`, so that `reclaim_space` can free it
-    when the disk is full, even if an earlier process allocated it.
+    """Registers the disk space that was preallocated in `data_dir` for emergencies, so that this
+    process can free it when the disk is full, even if an earlier process allocated it.
     """
     _spares.setdefault(data_dir, _Spare(data_dir))
 
@@ -188,6 +188,7 @@ class DiskReserve:
 
     @property
     def reserve_bytes(self) -> int:
+        """The bytes of disk space that must stay free for the node to accept new writes."""
         return self._reserve_bytes
 
     def free_bytes(self) -> int:

@@ -40,8 +40,9 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
 
 
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
-    """Returns whether a repository in `parent` has the pack and its index. Works on text, because
-    callers ask for every pack of a node, and a Path costs more than the disk access.
+    """Returns whether a repository has both the pack and its index on disk; `parent` is the folder
+    that holds the repositories. Works on text, because callers ask for every pack of a node, and a
+    Path costs more than the disk access.
     """
     stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"
     return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
@@ -59,7 +60,9 @@ def repository_packs(
 
 
 def pack_folder(parent: Path, repository_id: str) -> str:
-    """Returns the folder with the packs of a repository in `parent`."""
+    """Returns a repository's `objects/pack` folder; `parent` is the folder that holds the
+    repositories.
+    """
     return f"{parent}/{repository_id}.git/objects/pack"
 
 
@@ -76,7 +79,9 @@ def unplaced_packs(layout: GroupLayout) -> set[bytes]:
 
 
 def placed_packs(*parents: Path) -> Iterator[tuple[bytes, str]]:
-    """Yields the digest and the folder of each complete pack of the repositories in `parents`."""
+    """Yields (digest, folder) for each pack that has both its .pack and its .idx file, in all
+    repositories inside the folders `parents`.
+    """
     for parent in parents:
         for repository_id in names_in(parent, ".git"):
             folder = pack_folder(parent, repository_id)

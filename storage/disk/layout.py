@@ -340,7 +340,7 @@ def promote_pack(
     *,
     deleted: bool = False,
 ) -> None:
-    """Moves a staged pack into its repository: pack, then idx, then fsync of both folders.
+    """Moves a pack from quarantine into its repository: pack, then idx, then fsync of both folders.
 
     The pack may be there already. If another repository of the group took the staged file (the same
     pack was pushed to both), its file is linked. Only then are `holders` read, one by one: the ids
@@ -353,7 +353,7 @@ def promote_pack(
 
 
 def sync_moved_packs(layout: GroupLayout, folders: Iterable[Path]) -> None:
-    """Makes the moves of `move_pack` into these folders durable."""
+    """Fsyncs the quarantine and the `folders` into which packs were moved from it."""
     failpoint("layout.promote.before_dir_fsync")
     # Also when nothing moved: an earlier attempt may have died before its fsync.
     fsync_dirs(*folders, layout.quarantine)
@@ -448,7 +448,9 @@ def _remove_derived(folder: Path, packs: set[str]) -> None:
 
 
 def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
-    """Returns the path of a derived file (derived.py) for a pack in its repository's folder."""
+    """Returns the path of a lookup table that is computed from a pack, such as its commit graph, in
+    the repository's `objects/info` (see derived.py).
+    """
     return pack_path.parent.parent / "info" / derived_name(digest, kind)
 
 
@@ -459,7 +461,9 @@ def pack_places(digest: bytes) -> tuple[str, str]:
 
 
 def derived_name(digest: bytes, kind: str) -> str:
-    """Returns the name of a pack's derived file."""
+    """Returns the file name of a lookup table that is computed from a pack, such as its commit
+    graph.
+    """
     return f"{DERIVED_PREFIX}{digest.hex()}.{kind}"
 
 

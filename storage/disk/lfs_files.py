@@ -199,12 +199,12 @@ def lfs_file_exists(layout: GroupLayout, oid: bytes, size: int) -> bool:
 
 
 def lfs_folders(layout: GroupLayout) -> list[Path]:
-    """Returns the folders that hold the group's files."""
+    """Returns the subfolders in which a Raft group's LFS files are stored on this disk."""
     return sorted(layout.lfs.glob("??"))
 
 
 def lfs_oids_in(folder: Path) -> Iterator[bytes]:
-    """Yields the ids of the LFS files on disk in one of `lfs_folders`, regardless of the node's
+    """Yields the ids of the LFS files in one subfolder of the LFS store, regardless of the node's
     state.
     """
     for name in os.listdir(folder):

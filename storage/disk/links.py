@@ -77,7 +77,9 @@ def needs_copy(source: Path, copies: Path) -> bool:
 
 
 def sweep_copies(copies: Path, clock: Callable[[], float] = time.time) -> int:
-    """Removes the copies that no repository uses, and those whose writer died. Returns how many."""
+    """Deletes the file copies that were made at the hard link limit, if no repository links to them
+    or their writer died. Returns how many.
+    """
     removed = 0
     for path in sorted(copies.glob("*")):
         with contextlib.suppress(FileNotFoundError):

@@ -44,7 +44,9 @@ def read_into_page_cache(file: BinaryIO) -> None:
 
 
 def map_derived(path: Path) -> mmap.mmap | None:
-    """Reads and maps a derived file, or returns None. Deletes it if it has an unreadable block."""
+    """Reads and mmaps a rebuildable file, such as a pack's commit graph, or returns None. Deletes
+    it if it has an unreadable block.
+    """
     try:
         with path.open("rb") as file:
             read_into_page_cache(file)
@@ -61,7 +63,9 @@ def map_derived(path: Path) -> mmap.mmap | None:
 
 
 def discard_derived(path: Path) -> None:
-    """Deletes a damaged derived file, and makes the processes that have mapped it unmap it."""
+    """Deletes a damaged rebuildable file, such as a pack's commit graph, and makes the processes
+    that have mapped it unmap it.
+    """
     with contextlib.suppress(OSError):  # another process was quicker
         path.unlink()
         if found := _STORED_FILE.fullmatch(str(path)):

@@ -29,7 +29,9 @@ def user_name(uid: int) -> str:
 
 
 def owner_of_new_files(folder: Path) -> int | None:
-    """Returns the uid that new files get, or None. A file server may map all users to one."""
+    """Returns the uid that owns the files which this process creates in `folder`; None if it may
+    not write there. A file server may map all users to one.
+    """
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
             return os.fstat(file.fileno()).st_uid

@@ -34,7 +34,9 @@ _RANDOM = random.SystemRandom()
 
 
 class Record(msgspec.Struct, frozen=True):
-    """The stored state of a schedule. Times are Unix seconds, and 0 means none."""
+    """The stored state of a periodic job: when it last ran, and where an unfinished run continues.
+    Times are Unix seconds, and 0 means none.
+    """
 
     since_s: float = 0.0  # the interval counts from here
     finished_s: float = 0.0  # the end of the last run
@@ -72,7 +74,9 @@ class Schedule:
 
     @functools.cached_property
     def record(self) -> Record:
-        """Returns the current state. The first access reads or creates the file."""
+        """Returns when the periodic job last ran, and where an unfinished run continues. The first
+        access reads or creates the file.
+        """
         try:
             return _read(self._file)
         except FileNotFoundError:

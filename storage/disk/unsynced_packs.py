@@ -20,8 +20,10 @@ _CREATE = os.O_CREAT | os.O_EXCL
 
 
 def spare_file(layout: GroupLayout) -> str:
-    """Creates an empty file for a later `store_pack`. Creating a file takes longer than writing it,
-    and up to a millisecond during another sync."""
+    """Creates an empty temporary file in advance, to which a pack can be written later
+    (`store_pack`), and returns its path. Creating a file takes longer than writing it, and up to a
+    millisecond during another sync.
+    """
     path = _temporary_path(layout)
     os.close(_open(path, _CREATE))
     return path
@@ -82,7 +84,7 @@ def _write(temporary: str, flags: int, data: bytes, target: str) -> None:
 
 
 def sync_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
-    """Makes packs (repository id, digest) that `store_pack` wrote durable, names included."""
+    """Fsyncs packs (repository id, digest) that are not durable yet, and their folders."""
     paths = [path for pack in packs for path in _paths(layout, *pack)]
     fsync_paths(paths, missing_ok=True)  # a pack that has moved was synced by that move
     folders = dict.fromkeys([str(layout.quarantine), *(path.rpartition("/")[0] for path in paths)])
