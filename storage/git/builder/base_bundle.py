@@ -37,8 +37,9 @@ class Bundle(Struct):
 
 
 def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
-    """Describes a bundle of the objects that `tips` reach in the repository's main pack
-    (`closed_pack`); returns None if there is no such pack.
+    """Describes a git bundle of the objects that `tips` reach in the repository's largest pack;
+    returns None unless that pack is self-contained and holds most of the repository
+    (`closed_pack`).
 
     The names of its refs are made up, since branches move and the bundle stays the same: git keeps
     them as refs/bundles/base-1 and so on, and only uses them to tell what it has.

@@ -39,8 +39,8 @@ def closed_pack(objects: PackSet, *, may_read_trees: bool = True) -> PackFile | 
 
 
 class SplitHistory:
-    """The history of some wanted objects, split into the commits inside the repository's main pack
-    (`closed_pack`) and those outside it.
+    """The commits that a fetch's wants reach, split into those inside the repository's large
+    self-contained pack (`closed_pack`) and those outside it.
 
     `outside` are its commits in other packs, and `inside` the first ones that it meets in this one.
     """
@@ -65,8 +65,9 @@ class SplitHistory:
         self.has_all = seen.issuperset(roots.commits) and set(wants.tags).issuperset(roots.tags)
 
     def part(self) -> PackPart | None:
-        """Returns the pack's entries that the wanted objects reach, except perhaps tags and what
-        only they reach. Returns None if that needs the table of changes, which is not built yet.
+        """Selects the entries of the repository's large self-contained pack that a fetch's wants
+        reach, except perhaps tags and what only they reach. Returns None if that needs the table of
+        changes, which is not built yet.
         """
         part = PackPart(self._pack)
         part.is_base = True
@@ -84,8 +85,8 @@ class SplitHistory:
         return part
 
     def whole_pack_if_mostly_wanted(self, tips: Sequence[bytes]) -> PackPart | None:
-        """Returns the whole pack if the client wants most of its commits and the visible `tips`
-        reach all of it; otherwise None.
+        """Selects all of the repository's large self-contained pack for a fetch, if the client
+        wants most of its commits and the visible `tips` reach all of it; otherwise returns None.
         """
         reader = self._reader
         visible = SplitHistory(reader, self._pack, reader.roots(tips))

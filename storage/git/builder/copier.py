@@ -56,8 +56,10 @@ class Copier:
         return self._part.pack.entry_table().offsets[number] + shift
 
     def copy(self) -> Iterator[int]:
-        """Copies the entries. Stops at each one that is skipped or whose base is not written, and
-        yields its number. The caller then writes it, and adds it to `skipped`."""
+        """Copies the selected entries of a stored pack to the outgoing pack, and pauses to yield
+        the number of each entry that is skipped or whose delta base is not written. The caller then
+        writes it, and adds it to `skipped`.
+        """
         if self._is_one_run():
             self._copy_whole_pack()
         else:

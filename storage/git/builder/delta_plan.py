@@ -56,15 +56,16 @@ _BYTES_PER_PROBE: Final = 1024
 
 
 def probes_for(size: int, *, is_thorough: bool = False) -> int:
-    """Returns the most searches for a match in the base that a fetch may spend on the delta of an
-    object of this size.
+    """Returns how often a fetch may search a delta base for matching bytes while it computes the
+    delta of an object of this size.
     """
     return _PROBES_MIN + size * (_THOROUGH_FACTOR if is_thorough else 1) // _BYTES_PER_PROBE
 
 
 def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
-    """Returns the entries for which a new delta is tried. With `thin`, a base may be at the
-    client. The selection must be sorted."""
+    """Chooses the objects of a fetch for which to try a new delta instead of copying the stored
+    pack entry. With `thin`, a base may be at the client. The selection must be sorted.
+    """
     by_size = sorted(set(_candidates(selection)), key=itemgetter(0, 1, 2), reverse=True)
     stored_bytes = sum(map(itemgetter(0), by_size))
     answer_bytes = stored_bytes + DELTA_ENTRY_BYTES_MIN * len(selection)  # roughly

@@ -1,4 +1,5 @@
-"""Step 3 of the pack builder: encodes the entries that are not copied.
+"""Step 3 of the pack builder: encodes the objects of an outgoing pack that cannot or should not be
+copied as they are stored.
 
 Those are the entries that `delta_plan.py` picks, and the deltas whose base is neither sent nor at
 the client. Invariant: a new delta's base is written already or at the client, so no cycle can form.
@@ -46,7 +47,9 @@ class Encoder:
         self._substitutes: dict[Place, int] = {}  # for an unsent base, a written delta of it
 
     def shrink(self, place: Place, stored_bytes: int) -> bytes | None:
-        """Returns a delta against an earlier version, if that is smaller than the stored entry."""
+        """Encodes the object at `place` as a delta against an earlier version of its file or
+        folder; returns None unless that is smaller than its stored pack entry.
+        """
         if not (base := self._earlier(place)):
             return None
         try:

@@ -1,4 +1,5 @@
-"""The worker jobs of upload-pack, and the job that makes a pack's derived files.
+"""The worker jobs of upload-pack, and the job that builds a pack's lookup tables, such as its
+commit graph.
 
 A fetch runs `Negotiate` first, which refuses wants that no visible tip reaches. `BuildPack` follows
 if `upload_pack.sends_pack` says so.
@@ -49,6 +50,7 @@ class Negotiate(Job[Negotiation]):
     deepen_not: list[bytes]
 
     def run(self, context: JobContext) -> Negotiation:
+        """Finds a fetch's common commits and shallow boundary, and whether to send the pack."""
         reader, request, tips = _reader(context.repository), self.request, self.tips
         visible = None
         deepens_shallow = request.deepens and request.client_shallow
@@ -66,7 +68,8 @@ class Negotiate(Job[Negotiation]):
 
 
 class BuiltPack(Struct):
-    """The result of `BuildPack`: a `PackResult` whose parts are byte ranges (file, start, end).
+    """Describes the pack that a worker built for a fetch, as the byte ranges (file, start, end) to
+    send.
 
     `packs` are the digests of the stored packs among these files.
     """
@@ -100,6 +103,7 @@ class BuildPack(Job[BuiltPack]):
     is_push: bool = False
 
     def run(self, context: JobContext) -> BuiltPack:
+        """Writes the pack for a fetch, and returns the byte ranges of files to send."""
         result = pack_builder.build_pack(
             _reader(context.repository),
             self.request,
@@ -140,6 +144,7 @@ class ObjectInfos(Job[list[ObjectInfo | None]]):
     tips: list[bytes]
 
     def run(self, context: JobContext) -> list[ObjectInfo | None]:
+        """Returns each requested object's size and type; None if no visible ref reaches it."""
         reader = _reader(context.repository)
         visible = _visible_objects(context.repository, reader, self.tips)
         try:
@@ -156,6 +161,7 @@ class FindBundle(Job[Bundle | None]):
     tips: list[bytes]
 
     def run(self, context: JobContext) -> Bundle | None:
+        """Describes the git bundle to offer to a cloning client; None if there is none."""
         return base_bundle(_reader(context.repository), self.tips)
 
 
@@ -167,6 +173,7 @@ class Derive(Job[None]):
     holder_id: str = ""  # a related repository that may have the files already
 
     def run(self, context: JobContext) -> None:
+        """Builds a pack's missing lookup tables, such as its reverse index and commit graph."""
         objects = context.repository.open()
         pack = next((one for one in objects.packs if one.digest == self.digest), None)
         if pack is None:

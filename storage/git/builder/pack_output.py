@@ -1,4 +1,5 @@
-"""Buffers and hashes the bytes of a pack, and writes them to a file or lists them as parts.
+"""Buffers and hashes an outgoing pack, and writes its bytes to a file or refers to byte ranges of
+stored packs.
 
 A part can refer to a stored pack instead of copying it.
 """
@@ -97,7 +98,9 @@ class PackOutput:
         self.position += end - start
 
     def finish(self, encoded: int, unchecked: tuple[PackFile, ...]) -> PackResult:
-        """Ends the pack and returns its parts, with the trailing hash if that is known."""
+        """Ends the outgoing pack and returns the byte ranges to send, with the trailing hash if
+        that is known.
+        """
         if self.passed != self.total:
             raise AssertionError(f"wrote {self.passed} objects of {self.total}")
         objects, reused = self.total, self.total - encoded

@@ -21,6 +21,9 @@ class PackReached(Job[int]):
     out: Path
 
     def run(self, context: JobContext) -> int:
+        """Writes a pack of exactly the objects reachable from the job's tips, and returns its size
+        in bytes.
+        """
         request = FetchRequest(version=2, wants=tuple(self.tips), done=True, ofs_delta=True)
         build_pack(CommitReader(context.repository.open()), request, Negotiation(), [], self.out)
         return self.out.stat().st_size

@@ -1,4 +1,4 @@
-"""Writes a selection as a pack (gitformat-pack(5)).
+"""Writes the objects that were selected for a fetch as a pack (gitformat-pack(5)).
 
 `copier.py` copies the parts in turn. This module writes the entries that it leaves: a delta gets
 another reference to its base if that is sent or at the client, and `encoder.py` makes the rest.

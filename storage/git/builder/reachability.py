@@ -207,8 +207,9 @@ class VisibleObjects:
         return not self._has_all_trees
 
     def is_reachable_by_tables(self, oid: bytes) -> bool:
-        """Tries to prove that a stored object is reachable from the packs' tables, without reading
-        all trees. For a commit or a tag, False is final.
+        """Tries to prove that a visible ref reaches a stored object, from the packs' precomputed
+        lists of each commit's changes and without reading all trees. For a commit or a tag, False
+        is final.
         """
         objects = self._reader.objects
         if oid in self._found:

@@ -20,8 +20,8 @@ _NEAR_TREES_MAX = 256
 
 
 class Reached:
-    """Decides whether a stored object is reachable from the ref targets in `values`, and tries the
-    cheapest proofs first.
+    """Decides whether a stored object is reachable from a given set of current or former ref
+    targets (`values`), and tries the cheapest proofs first.
 
     A push mostly names what is in the trees that it changes, so those of the commits `near` are
     read first. These commits must be among `values`. The packs' tables come next, and then the walk
@@ -65,7 +65,9 @@ class Reached:
             self._walked_s += time.monotonic() - began_at
 
     def is_confirmed(self, oid: bytes) -> bool:
-        """Returns whether the object can be proven reachable without continuing the full walk."""
+        """Returns whether cheap checks prove that the refs reach the object, without continuing the
+        walk through all trees.
+        """
         if oid in self._near:
             if self._unread.pop(oid, False) is None:
                 self._last_tree = oid
@@ -134,8 +136,8 @@ def _time_limit(walk_s: float) -> Callable[[], None]:
 
 
 class FindReached(Job[dict[bytes, bool]]):
-    """The job that finds which of the stored objects `oids` are reachable from the ref targets in
-    `values`.
+    """The job that finds which of some stored objects are reachable from a given set of current or
+    former ref targets (`values`).
 
     The packs' tables confirm most trees and files, as for a partial clone. Refusing one takes a
     walk through all trees, so the job pauses after `walk_s`, and leaves out the undecided objects.
@@ -148,6 +150,9 @@ class FindReached(Job[dict[bytes, bool]]):
     resumes: bool = False  # an earlier job has tried the tables
 
     def run(self, context: JobContext) -> dict[bytes, bool]:
+        """Maps each requested object to whether the refs reach it, and omits those that are
+        undecided at the time limit.
+        """
         reached = Reached(context, context.repository.open(), self.values)
         is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed
         verdicts = dict.fromkeys(filter(is_known, self.oids), True)

@@ -47,7 +47,7 @@ _header_bases: weakref.WeakKeyDictionary[PackFile, _HeaderBases] = weakref.WeakK
 
 
 class PackPart:
-    """The selected entries of one stored pack.
+    """The entries of one stored pack that are selected to be sent in a fetch.
 
     Attributes:
         marks: a byte for each entry, 1 if it is selected. `count` counts those.
@@ -86,7 +86,7 @@ class PackPart:
 
     @cached_property
     def bases(self) -> Sequence[int] | _HeaderBases:
-        """For each entry, the entry number of its delta base, or NOTHING."""
+        """For each entry of the stored pack, the entry number of its delta base, or NOTHING."""
         if changes := loaded_changes(self.pack):
             return changes.bases
         return _header_bases.get(self.pack) or _header_bases.setdefault(
@@ -95,8 +95,9 @@ class PackPart:
 
     @cached_property
     def replaced(self) -> set[int]:
-        """The entry numbers of the previous versions of the objects that the
-        new commits changed."""
+        """The pack entry numbers of the old versions of the trees and blobs that the fetched
+        commits changed.
+        """
         return set(self.before.values())
 
     def mark(self, numbers: Collection[int], value: bool = True) -> None:
@@ -117,8 +118,8 @@ class PackPart:
         return chain.from_iterable(starmap(range, self.runs()))
 
     def at_least(self, size: int) -> list[int]:
-        """Returns the entries, of those selected from the table of changes, whose stored size is at
-        least `size` bytes.
+        """Returns the numbers of the selected pack entries whose stored size is at least `size`
+        bytes, among those found in the pack's precomputed per-commit lists.
         """
         offsets, ends, _, _ = self.pack.entry_table()
         return [n for n in self.before if ends[n] - offsets[n] >= size and self.marks[n]]
@@ -129,7 +130,7 @@ class PackPart:
         return None if offset is None else self.pack.number_at(offset)
 
     def among(self, oids: Set[bytes]) -> Set[bytes]:
-        """Returns those of these objects that are selected here."""
+        """Returns those of `oids` that the fetch sends from this stored pack."""
         if len(oids) * LISTED_PER_LOOKUP > self.count:
             return set(filter(oids.__contains__, self.pack.oids_numbered(self.numbers())))
         if self.is_whole:  # numbers would need the pack's offsets sorted
@@ -137,8 +138,8 @@ class PackPart:
         return {oid for oid in oids if (n := self.number_of(oid)) is not None and self.marks[n]}
 
     def client_has(self, number: int) -> bool:
-        """Returns whether the table of changes shows that the client already has the object of an
-        unselected entry.
+        """Returns whether the fetching client is known to have the object of an unselected pack
+        entry, according to the pack's precomputed per-commit lists.
         """
         if self.changes is None or not self.common:
             return False
@@ -224,8 +225,8 @@ class Selection:
             raise DamagedPack(f"object {min(left).hex()} is in no pack of its repository")
 
     def put(self, part: PackPart, numbers: dict[bytes, int]) -> None:
-        """Selects these entries of `part`, given as entry numbers by object id. The objects must
-        not be selected yet.
+        """Selects entries of one stored pack for the fetch, given as entry numbers by object id.
+        The objects must not be selected yet.
         """
         part.mark(numbers.values())
         self._lookups_left += _LOOKUPS_PER_OBJECT * len(numbers)
@@ -238,8 +239,8 @@ class Selection:
                 place[0].mark(place[1:], False)
 
     def sort(self) -> None:
-        """Sorts the packs into the order in which they are written, and renumbers their `age` from
-        1.
+        """Sorts the stored packs into the order in which their entries are sent. Their `age` is
+        renumbered from 1.
         """
         parts = sorted(self.parts.values(), key=lambda part: (not part.is_base, part.age))
         self.parts = {part.pack: part for part in parts}

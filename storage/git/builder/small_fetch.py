@@ -34,9 +34,10 @@ _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
 
 
 def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
-    """Opens the packs and loads the commit graphs that `small_pack` needs; returns False if that
-    would take long. In a thread it loads everything. Given the packs' `sizes` in bytes, it loads
-    only what the few newest small packs need.
+    """Opens a repository's packs and loads their commit graphs, so that a small fetch can be
+    answered without a worker; returns False if that would take long. In a thread it loads
+    everything. Given the packs' `sizes` in bytes, it loads only what the few newest small packs
+    need.
     """
     if objects in _commits:
         return True
@@ -57,8 +58,8 @@ def small_pack(
     negotiation: Negotiation,
     tags: Sequence[tuple[bytes, bytes]],
 ) -> bytes:
-    """Builds a small fetch's pack in memory, like `pack_builder.build_pack` but without copying
-    ranges of stored packs. Call it inside `read_budget.at_once`.
+    """Builds a small fetch's whole pack in memory, without copying byte ranges of stored packs as
+    `pack_builder.build_pack` does. Call it inside `read_budget.at_once`.
 
     Raises TooMuchWork if the fetch is too large, or `objects` are not open.
     """

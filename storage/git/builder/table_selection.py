@@ -25,9 +25,9 @@ _COMMON_PER_NEW_MAX = 20  # commits of the client that are searched for the new 
 def parts_of_range(
     reader: CommitReader, commits: CommitRange, grafts: Set[bytes]
 ) -> tuple[list[PackPart], set[bytes]]:
-    """Selects the new commits' objects from the packs' tables of changes. Returns the selected
-    parts, oldest first, and the commits that no table covers completely. The client gets no parents
-    of `grafts`, so those are among the latter.
+    """Selects the objects that a fetch sends for `commits`, from each pack's precomputed lists of
+    what its commits changed. Returns the selected parts, oldest first, and the commits that no such
+    table covers completely. The client gets no parents of `grafts`, so those are among the latter.
     """
     objects, parts = reader.objects, []
     left = set(commits.new).difference(grafts)
@@ -70,8 +70,9 @@ def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Col
 
 
 def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool) -> Iterator[bytes]:
-    """Yields the commits that added a large file, as far as the pack's table of changes shows.
-    Their trees may show that it was moved or renamed, or has an earlier version in another pack.
+    """Yields the fetched commits that added a large file, according to one pack's precomputed lists
+    of what each commit changed. Their trees may show that it was moved or renamed, or has an
+    earlier version in another pack.
     """
     changes, before, seen = part.changes, part.before, set()
     if not changes or (changes.is_closed and not is_shallow and len(commits.new) >= _MANY_COMMITS):
@@ -86,8 +87,8 @@ def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool)
 
 
 def prefer_deltas(selection: Selection, parts: Sequence[PackPart]) -> None:
-    """Replaces the selected whole copy of an object with a copy that a later pack of `parts` stores
-    as a delta.
+    """Shrinks a fetch: where an object is selected whole from one pack, and a later pack of `parts`
+    stores it as a delta, selects that delta instead.
 
     A merged pack has the newest version of each file whole. The next merged pack has it too, as a
     delta of a later version. With that copy an answer has each file whole only once.

@@ -74,8 +74,9 @@ def ends_of(entries: Iterable[Entry], hash_bytes: int, start: int = 0) -> array[
 def replaced_entries(
     origin: Origin, content: bytes, right: TreeEnds, hash_bytes: int
 ) -> list[bytes] | None:
-    """Returns the entries of the tree `content` whose ids its delta may have changed. Only these
-    need validation. Returns None if names or modes may differ too, or if the base is unknown.
+    """Returns the entries of a delta-encoded tree whose object ids may differ from those in its
+    delta base. Only these need validation. Returns None if names or modes may differ too, or if the
+    base is unknown.
 
     `right` holds the trees that were found valid. This tree is added, so a caller that refuses an
     entry must not use `right` again.

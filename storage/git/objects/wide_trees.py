@@ -14,6 +14,7 @@ class FindEntries(Excerpt[list[tuple[bytes, bytes] | None]]):
     names: list[bytes]
 
     def of(self, kind: int, content: bytes) -> list[tuple[bytes, bytes] | None]:
+        """Returns (mode, id) for each requested name in a tree's content; None if it is missing."""
         found: dict[bytes, tuple[bytes, bytes] | None] = {}
         wanted = set(self.names)
         if len(wanted) <= _SEARCHES_MAX:

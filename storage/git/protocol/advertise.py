@@ -86,7 +86,7 @@ class RefsView:
 
     @cached_property
     def table(self) -> RefTable:
-        """The refs in the form in which they are sent."""
+        """The refs as a sorted table of ready-made protocol lines."""
         return RefTable.of(self.refs, self.object_format)
 
     def tips(self) -> list[bytes]:

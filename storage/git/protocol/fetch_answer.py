@@ -105,7 +105,7 @@ def warning_frames(request: FetchRequest, text: str) -> bytes:
 
 
 def error_frames(request: FetchRequest, message: str) -> bytes:
-    """Encodes an error after the preamble, in side-band 3.
+    """Encodes an error in side-band 3, for a fetch whose response has reached the pack.
 
     Returns b"" for a client without side-band, which can only be cut off.
     """

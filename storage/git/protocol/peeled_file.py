@@ -48,9 +48,11 @@ def peel(packs: PackSet, oid: bytes) -> bytes | None:
 def peel_without_load(
     repository: PackSetDescription, oids: set[bytes], cache: PackCache, source_id: str = ""
 ) -> Peeled:
-    """Peels `oids` without loading evicted packs. Reads the local packs, then the peeled files of
-    the repository and of a fork's source. Ids that none of these knows are left out, and so are
-    those that exceed the read budget."""
+    """Finds the objects that the annotated tags among `oids` point to, without loading evicted
+    packs from the tier. Reads the local packs, then the peeled files of the repository and of a
+    fork's source. Ids that none of these knows are left out, and so are those that exceed the read
+    budget.
+    """
     layout, repository_id = repository.layout, repository.repository_id
     here = [each for each in repository.packs if layout.pack_paths(repository_id, each)[0].exists()]
     if len(here) < len(repository.packs):  # the shared cache knows only whole lists of packs
@@ -69,7 +71,9 @@ def peel_without_load(
 
 
 def keep_peeled(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
-    """Stores the peeled values of refs (name, id) before the packs are evicted. Raises OSError."""
+    """Saves the targets of a repository's annotated tags in a file before its packs are evicted;
+    `refs` are (name, id). Raises OSError.
+    """
     oids = {oid for name, oid in refs if not name.startswith(BRANCHES)}
     found = peel_without_load(repository, oids, _own_cache())
     if not found:

@@ -74,7 +74,9 @@ class Block:
 
     @classmethod
     def of(cls, rows: Sequence[RefRow], width: int) -> Block:
-        """Builds a block from one or more rows."""
+        """Encodes one or more sorted refs (name, id, peeled id) as a run of `ls-refs` lines;
+        `width` is the bytes of an id.
+        """
         size = 2 * width + len("0000 \n")
         lines = []
         has_tags = False
@@ -86,7 +88,7 @@ class Block:
         return cls(b"".join(lines), len(rows), has_tags, width)
 
     def lines(self, form: Form) -> bytes:
-        """Returns all lines of the block in this form, and caches them."""
+        """Returns this run of refs as pkt-lines in the wire format `form`, and caches them."""
         found = self._forms.get(form)
         if found is None:
             found = self._forms[form] = b"".join(_line(row, form) for row in self.rows())
@@ -94,11 +96,13 @@ class Block:
 
     @property
     def stored(self) -> bytes:
-        """The block's ref lines in `Form.PEELED`, as the constructor takes them."""
+        """This run of refs as `ls-refs` lines with peeled tags, as the constructor takes them."""
         return self._forms[Form.PEELED]
 
     def rows(self) -> list[RefRow]:
-        """Parses the block's lines into rows. The result is not cached."""
+        """Parses this run of ref lines into (name, id, peeled id) tuples, one for each ref. The
+        result is not cached.
+        """
         middle = 4 + 2 * self.width
         lines = self._forms[Form.PEELED].split(b"\n")
         del lines[-1]
@@ -111,14 +115,15 @@ class Block:
         return rows
 
     def counted_rows(self) -> list[RefRow]:
-        """Like `rows`, but charges the read budget, so that a scan of many blocks can be
-        interrupted.
+        """Parses this run of ref lines into (name, id, peeled id) tuples, and charges the read's
+        work budget, so that a scan of many refs can be interrupted.
         """
         spend(self.count / _ROWS_PER_STEP)
         return self.rows()
 
     def place(self, name: bytes) -> int:
-        """Returns the offset in `stored` of the first line with a name >= `name`, or the end.
+        """Returns the byte offset of the first ref line whose name is >= `name`, or the end of the
+        lines.
 
         Bisects the bytes, because parsing the rows costs thirty times as much.
         """
@@ -134,7 +139,7 @@ class Block:
         return low
 
     def span(self, name: bytes) -> tuple[int, int]:
-        """Returns start and end of a ref's line in `stored`.
+        """Returns the start and end offsets of a ref's line within this run of ref lines.
 
         For a missing ref, both are the offset at which its line would be inserted.
         """
@@ -144,7 +149,9 @@ class Block:
         return start, end + 1 if end >= 0 and line.partition(_PEELED)[0] == name else start
 
     def patched(self, changes: _Changes) -> list[Block]:
-        """Returns the blocks that replace this block once the changes are applied."""
+        """Applies ref updates and deletions to this run of refs, and returns the runs that replace
+        it.
+        """
         if len(changes) > _SEARCHES_MAX or self.count + len(changes) > 2 * _BLOCK_ROWS:
             return _merged(self.rows(), changes, self.width)
         block = self
@@ -160,7 +167,9 @@ class Block:
         return [block]
 
     def part(self, start: int, end: int) -> Block:
-        """Returns a block of the lines between two byte offsets. The range must not be empty."""
+        """Returns the ref lines between two byte offsets as a run of their own. The range must not
+        be empty.
+        """
         lines = self._forms[Form.PEELED]
         if end - start == len(lines):
             return self
@@ -169,21 +178,21 @@ class Block:
 
     @property
     def digest(self) -> bytes:
-        """The SHA-256 of the block's ref lines, with their peeled values."""
+        """The SHA-256 of this run of ref lines, with their peeled values."""
         if self._digest is None:
             self._digest = hashlib.sha256(self._forms[Form.PEELED]).digest()
         return self._digest
 
     @property
     def tips(self) -> tuple[bytes, ...]:
-        """The object ids, each once."""
+        """The distinct object ids that the refs of this run point to."""
         if self._tips is None:
             self._tips = tuple(dict.fromkeys(oid for _, oid, _ in self.rows()))
         return self._tips
 
     @property
     def tags(self) -> tuple[RefRow, ...]:
-        """The rows of annotated tags."""
+        """The (name, id, peeled id) of each annotated tag in this run of refs."""
         if self._tags is None:
             rows = self.rows() if self.has_tags else ()
             self._tags = tuple(row for row in rows if row[2] is not None)
@@ -243,7 +252,9 @@ class RefTable(Sequence[RefRow]):
         return None if found is None else found.rows()[0]
 
     def block_of(self, name: bytes) -> int:
-        """Returns the index of the only block that can contain this name, or -1."""
+        """Returns the index of the only sorted run of refs (`Block`) that can contain this name; -1
+        if it sorts before all refs.
+        """
         return bisect_right(self._firsts, name) - 1
 
     def starting_with(self, prefix: bytes) -> RefTable:

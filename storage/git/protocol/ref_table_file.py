@@ -36,7 +36,9 @@ class RefsOrigin:
 
 
 def read_ref_table(path: Path) -> tuple[RefsOrigin, RefTable] | None:
-    """Reads a cached ref table and its origin; None if it is missing, unreadable or damaged."""
+    """Reads a repository's refs from their cache file, with the revision at which they were saved;
+    None if the file is missing, unreadable or damaged.
+    """
     try:
         content = path.read_bytes()
     except FileNotFoundError:

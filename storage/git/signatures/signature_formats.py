@@ -330,8 +330,9 @@ def signer_of(signature: bytes) -> str:
 
 
 def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) -> bool:
-    """Returns whether the key that `signer_of` names has signed the payload. An SSH signature holds
-    its key. An OpenPGP key must be in a certificate that lets it sign now.
+    """Returns whether `signature` is a valid SSH or OpenPGP signature of `payload` by the key that
+    it names. An SSH signature holds its key. An OpenPGP key must be in a certificate that lets it
+    sign now.
     """
     try:
         if signature.startswith(b"-----BEGIN PGP"):
@@ -367,8 +368,8 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
 
 
 def unsupported_form(signature: bytes) -> str:
-    """Returns why a signature is refused whatever its key, such as for text mode, or "".
-    `signer_of` must have accepted it.
+    """Returns why a signature is refused whatever its key, such as for OpenPGP's text mode, or "".
+    The signature must be one that `signer_of` has accepted.
     """
     if not signature.startswith(b"-----BEGIN PGP"):
         is_certified = b"-cert-v01@openssh.com" in _ssh_key_in(signature)[:64]

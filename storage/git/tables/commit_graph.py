@@ -132,7 +132,7 @@ class CommitGraph:
         return bisect_left(self._sorted, oid)
 
     def positions(self, oids: Set[bytes]) -> dict[bytes, int]:
-        """Maps those of these commits that are here to their `position`."""
+        """Maps each of `oids` that the graph contains to its index among the sorted commit ids."""
         commits = self._commits
         if isinstance(commits, _MappedCommits):
             return {oid: place for oid in oids if (place := commits.find(oid)) is not None}
@@ -223,7 +223,9 @@ def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
 
 
 def has_commit_graphs(objects: PackSet) -> bool:
-    """Returns whether `commit_graphs` takes milliseconds, because all large packs have a graph."""
+    """Returns whether the commit graphs of all packs load in milliseconds, because each large pack
+    has one in memory or on disk.
+    """
     return all(
         pack in _graphs or pack.object_count < GRAPH_OBJECTS_MIN or has_derived(pack, COMMITS_KIND)
         for pack in objects.packs
@@ -231,7 +233,9 @@ def has_commit_graphs(objects: PackSet) -> bool:
 
 
 def are_graphs_nearly_cached(objects: PackSet) -> bool:
-    """Returns whether `commit_graphs` takes about a millisecond, because nearly all is cached."""
+    """Returns whether the commit graphs of all packs load in about a millisecond, because nearly
+    all are in memory.
+    """
     missing = [pack for pack in objects.packs if pack not in _graphs]
     return sum(pack.object_count for pack in missing) <= _SCANNED_AT_ONCE_MAX
 
@@ -397,6 +401,7 @@ class ParseCommit(Excerpt[Commit]):
     """The job that parses a commit whose headers are too long for the edge."""
 
     def of(self, kind: int, content: bytes) -> Commit:
+        """Parses a commit's content; raises LimitExceeded if it has too many parents."""
         commit = parse_commit(content, self.oid, len(self.oid))
         if len(commit.parents) > _PARENTS_MAX:
             raise LimitExceeded(
@@ -543,5 +548,7 @@ def _cumulated(oids: Iterable[bytes]) -> Iterable[int]:
 
 
 def graph_checksum(head: bytes) -> tuple[int, bytes]:
-    """Returns where the body of a graph's file starts, and the SHA-256 that it must have."""
+    """Parses the header of a commit graph file, and returns the offset of its body and the expected
+    SHA-256.
+    """
     return _HEADER.size, _HEADER.unpack_from(head)[-1]

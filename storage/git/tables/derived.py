@@ -1,4 +1,5 @@
-"""Names, writes and removes the files derived from a pack, in the repository's `objects/info`.
+"""Names, writes and removes *derived files*: lookup tables that are computed from a pack, such as
+its commit graph, in the repository's `objects/info`.
 
 They may be deleted at any time, so no function here fails: an unreadable file counts as missing,
 and a failed write leaves no file. Each format must prove that the file is intact and belongs to its
@@ -39,14 +40,17 @@ _MODE = 0o666  # the umask decides
 
 
 def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:
-    """Returns an mmap of the pack's derived file of this kind, or None if there is none."""
+    """Returns an mmap of a lookup table that was computed from the pack, such as its commit graph,
+    or None if there is no file of this kind.
+    """
     return map_derived(_path(pack, kind))
 
 
 def read_verified(
     pack: PackFile, kind: str, is_intact: Callable[[mmap.mmap], bool]
 ) -> mmap.mmap | None:
-    """Like `read_derived`, but removes a damaged file, so that it is derived again.
+    """Returns an mmap of a lookup table that was computed from the pack, or None; deletes a damaged
+    file, so that it is computed again.
 
     A file is mapped and verified once for all forks that link to it.
     """
@@ -70,12 +74,15 @@ def read_verified(
 
 
 def has_derived(pack: PackFile, kind: str) -> bool:
-    """Returns whether the pack has a derived file of this kind; it may be damaged."""
+    """Returns whether the pack has a stored lookup table of this kind, such as a commit graph; it
+    may be damaged.
+    """
     return _path(pack, kind).exists()
 
 
 def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
-    """Writes a pack's derived file without a sync. Its checksum reveals a power cut's damage.
+    """Stores a lookup table that was computed from the pack, such as its commit graph, without an
+    fsync. Its checksum reveals a power cut's damage.
 
     First ask `is_sound` of the packs that gave the content. A file that was made from damaged bytes
     has a right checksum, outlives the healing, and travels to forks, nodes and backups.
@@ -91,8 +98,8 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
 
 
 def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:
-    """Hard-links the derived files that a pack lacks from another repository with the same pack;
-    that repository may be a deleted one.
+    """Hard-links the lookup tables that a pack lacks, such as its commit graph, from the repository
+    `holder_id`, which has the same pack and may be a deleted one.
     """
     for paths in (layout.pack_paths, layout.deleted_pack_paths):
         other = paths(holder_id, pack.digest)[0]
@@ -104,7 +111,9 @@ def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:
 def stage_derived(
     layout: GroupLayout, digest: bytes, kind: str, content: bytes | bytearray
 ) -> None:
-    """Writes a derived file in quarantine. It follows its pack to peers and to the repository."""
+    """Stores a lookup table, such as a commit graph, for a pack in quarantine. It follows its pack
+    to peers and to the repository.
+    """
     path = layout.quarantine_derived(digest, kind)
     new = layout.new_upload()  # apply may move the file at any moment, and readers map it
     try:

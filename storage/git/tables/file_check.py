@@ -35,7 +35,9 @@ _READ_BYTES = 1024 * 1024
 
 
 class StoredFile(NamedTuple):
-    """A pack, index, LFS file, derived file or cached answer."""
+    """The path, size and expected checksum of a file to verify: a pack, index, LFS file, derived
+    file or cached response.
+    """
 
     path: Path
     size: int

@@ -70,7 +70,7 @@ class ReachabilityWalk:
         self._steps_until_marking = _STEPS_PER_MARKING
 
     def size(self) -> int:
-        """Returns the walk's memory, as a number of found objects."""
+        """Estimates the memory that the walk holds, in units of one object that it has found."""
         return len(self.found) + len(self._marks) // _MARKS_PER_OBJECT
 
     def add(self, oids: Iterable[bytes]) -> None:
@@ -182,7 +182,9 @@ class ReachabilityWalk:
 
 
 class Without(PackSet):
-    """A view of the pack set `whole` that hides an object if `is_reached` returns False."""
+    """A view of a repository's objects that hides those which a given test (`is_reached`) finds
+    unreachable.
+    """
 
     def __init__(self, whole: PackSet, is_reached: Callable[[bytes], bool]) -> None:
         super().__init__((), whole.object_format, whole._cache)
@@ -190,6 +192,7 @@ class Without(PackSet):
         self._is_reached = is_reached
 
     def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
+        """Returns an object's pack and offset; None if it is absent or hidden as unreachable."""
         located = self._whole.locate(oid)
         return located if located is not None and self._is_reached(oid) else None
 

@@ -75,7 +75,9 @@ class ChangeTables:
 
 
 def path_hash(path: bytes) -> int:
-    """Hashes a path for the table of changed paths. Two paths may have the same hash."""
+    """Returns the CRC-32 under which a pack's per-commit lists of changed paths record a path. Two
+    paths may have the same hash.
+    """
     return zlib.crc32(path)
 
 
@@ -138,12 +140,16 @@ class PackChanges:
         return {self.ranks[at]: oid for oid, at in self.graph.positions(set(oids)).items()}
 
     def is_complete(self, rank: int) -> bool:
-        """Returns whether the pack contains all objects that the commit changed."""
+        """Returns whether the pack contains all objects that a commit changed; `rank` is the
+        commit's topological index in the pack.
+        """
         return bool(self._complete[rank])
 
     def changed(self, ranks: Iterable[int]) -> dict[int, int]:
-        """Maps the entry numbers of these commits, and of the objects that they changed, to the
-        number of the previous object at the same path, or to NOTHING."""
+        """Maps the pack entry numbers of some commits (`ranks` are topological indexes), and of the
+        objects that they changed, to the number of the previous object at the same path, or to
+        NOTHING.
+        """
         found: dict[int, int] = {}
         starts, entries, earlier = self._starts, self._entries, self._earlier
         # Consecutive ranks are one slice. It is read backwards, so that the oldest commit decides.
@@ -156,8 +162,8 @@ class PackChanges:
         return found
 
     def ancestors(self, ranks: Sequence[int]) -> bytearray:
-        """Returns one flag byte for each commit of the pack, by rank: 1 for these commits and their
-        ancestors.
+        """Returns one flag byte for each commit of the pack in topological order: 1 for the commits
+        at the indexes `ranks` and their ancestors.
         """
         if not ranks:
             return bytearray(self.commit_count)
@@ -173,7 +179,9 @@ class PackChanges:
         return self.mark_ancestors(bytearray(marks), ranks)
 
     def mark_ancestors(self, marks: bytearray, ranks: Iterable[int]) -> bytearray:
-        """Marks these commits and their ancestors. All ancestors of a marked commit are marked."""
+        """Sets the flag byte in `marks` for the commits at the topological indexes `ranks` and for
+        their ancestors, and returns `marks`. All ancestors of a marked commit are marked.
+        """
         parents, extras = self._parents, self._extras
         pending = list(ranks)
         while pending:
@@ -186,8 +194,8 @@ class PackChanges:
         return marks
 
     def descendants(self, rank: int, high: int) -> bytearray:
-        """Returns one flag byte for each commit of the pack, by rank: 1 for this commit and its
-        descendants up to the rank `high`.
+        """Returns one flag byte for each commit of the pack in topological order: 1 for the commit
+        at the index `rank` and its descendants up to the index `high`.
         """
         marks = bytearray(self.commit_count)
         marks[rank] = 1
@@ -200,15 +208,16 @@ class PackChanges:
         return marks
 
     def not_introduced_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
-        """Returns those of the entries `numbers` whose introducing commit (`first`) is not flagged
-        in `marks`. The entries must come from `changed`.
+        """Returns those of the pack entries `numbers` whose object was introduced by a commit that
+        is not flagged in `marks`, which has a byte per commit. The entries must come from
+        `changed`.
         """
         first = self._first
         return [number for number in numbers if not marks[first[number]]]
 
     def entries_of(self, marks: bytearray, low: int = 0) -> Iterator[int]:
-        """Yields the entry numbers of the commits flagged in `marks`, from rank `low` on, and of
-        all objects that they changed. An entry may come more than once.
+        """Yields the pack entry numbers of the commits flagged in `marks`, from the topological
+        index `low` on, and of all objects that they changed. An entry may come more than once.
         """
         entries, starts = self._entries, self._starts
         return chain.from_iterable(entries[starts[a] : starts[b]] for a, b in runs_of(marks, low))
@@ -219,15 +228,15 @@ class PackChanges:
         return bisect_left(self.offsets, offset)
 
     def may_change(self, rank: int, hashes: frozenset[int]) -> bool:
-        """Returns whether the commit may differ from its first parent at the paths with these
-        hashes.
+        """Returns whether the commit at the topological index `rank` may differ from its first
+        parent at the paths with these hashes.
         """
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
     def last_with(self, hashes: Set[int], low: int, high: int) -> int:
-        """Returns the last commit between the ranks `low` and `high` that may change a path with
-        one of these hashes, or else `low - 1`. It does not look for ANY_PATH.
+        """Returns the highest topological index from `low` to `high` whose commit may change a path
+        with one of these hashes, or else `low - 1`. It does not look for ANY_PATH.
         """
         starts = self._path_starts
         start, end = starts[low], starts[high + 1]
@@ -252,13 +261,16 @@ class PackChanges:
         return (place - table) // _NUMBER_BYTES
 
     def changing(self, rank: int, hashes: Set[int]) -> Set[int]:
-        """Returns those path hashes at which the commit may differ from its first parent."""
+        """Returns those path hashes at which the commit with the topological index `rank` may
+        differ from its first parent.
+        """
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
 
     def ranks_with(self, value: int) -> Iterator[int]:
-        """Yields the ranks of the commits that change a path with this hash, which
-        may be ANY_PATH."""
+        """Yields the topological indexes of the pack's commits that change a path whose hash is
+        `value`, which may be ANY_PATH.
+        """
         for place in self._places(value, self._hashes, 0, len(self._paths)):
             yield bisect_right(self._path_starts, place) - 1
 
@@ -269,7 +281,9 @@ class PackChanges:
         return self._first[number]
 
     def introduced_by(self, number: int, rank: int) -> Iterator[int]:
-        """Yields the ranks, up to `rank`, of the commits that introduced an entry."""
+        """Yields the topological indexes, up to `rank`, of the commits that introduced the object
+        of the pack entry `number`.
+        """
         first, starts = self._first[number], self._starts
         if first <= rank:
             yield first
@@ -278,8 +292,8 @@ class PackChanges:
                 yield bisect_right(starts, item) - 1
 
     def is_introduced_once(self, number: int, rank: int) -> bool:
-        """Returns whether exactly one commit up to `rank` introduced this entry. The pack must be
-        closed.
+        """Returns whether exactly one commit up to the topological index `rank` introduced the
+        object of the pack entry `number`. The pack must be closed.
         """
         start = self._completeness + self._first[number] + 1
         if self._contents.find(bytes([COMPLETE]), start, self._completeness + rank + 1) >= 0:
@@ -287,8 +301,9 @@ class PackChanges:
         return len(list(islice(self.introduced_by(number, rank), 2))) == 1
 
     def follow_linear_run(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
-        """Follows a linear run of commits back from `rank`, while their ranks are above `floor`,
-        and stops at a merge. Returns the last rank, and the number of commits from `rank` to there.
+        """Follows parents back from the commit at the topological index `rank`, while their indexes
+        are above `floor`, and stops at a merge. Returns the last rank, and the number of commits
+        from `rank` to there.
         """
         parents, merges = self._parents, self._extras
         for length in range(1, length_max):
@@ -299,21 +314,27 @@ class PackChanges:
         return rank, length_max
 
     def first_parents(self) -> array[int]:
-        """Returns, by rank, the first of the parents that are in the pack, or NOTHING."""
+        """Returns, for each commit in topological order, the index of its first parent that is in
+        the pack, or NOTHING.
+        """
         return array("I", self._parents.tobytes())
 
     def parents(self, rank: int) -> list[int]:
-        """Returns the ranks of all parents that are in the pack."""
+        """Returns the topological indexes of a commit's parents that are in the pack, given its own
+        index `rank`.
+        """
         first = self._parents[rank]
         return [] if first == NOTHING else [first, *self._extras.get(rank, ())]
 
     def number(self, rank: int) -> int:
-        """Returns the entry number of the commit with this rank, which must be complete."""
+        """Returns the pack entry number of the commit at the topological index `rank`; the pack
+        must contain all objects that this commit changed.
+        """
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:
-        """Returns the entry number of the previous version of the object `number`, which the commit
-        `rank` replaced.
+        """Returns the pack entry number of the old version that the commit at the topological index
+        `rank` replaced with the object `number`.
 
         NOTHING if it replaced nothing, or if the table cannot tell. An object is listed once, with
         its predecessor at one path, even if the commit has put it or its folder at several paths.
@@ -347,7 +368,9 @@ _changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
 
 
 def loaded_changes(pack: PackFile) -> PackChanges | None:
-    """Returns a pack's table of changes if this process has already loaded it."""
+    """Returns a pack's table of the objects that each commit changed, if this process has already
+    loaded it.
+    """
     return _changes.get(pack)
 
 
@@ -372,8 +395,8 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
 def closed_pack_with(
     objects: PackSet, commits: Iterable[bytes]
 ) -> tuple[PackFile, PackChanges] | None:
-    """Returns the largest pack and its table of changes, if that pack has these commits and all
-    their ancestors.
+    """Returns the largest pack and its table of what each commit changed, if that pack has these
+    commits and all their ancestors.
     """
     pack = max(objects.packs, key=lambda pack: pack.object_count, default=None)
     if pack is None or any(pack.find(oid) is None for oid in commits):
@@ -383,8 +406,8 @@ def closed_pack_with(
 
 
 def changes_checksum(head: bytes) -> tuple[int, bytes]:
-    """Parses the header of a table's file, and returns the offset of its body and the expected
-    SHA-256.
+    """Parses the header of the file that lists what each commit of a pack changed, and returns the
+    offset of its body and the expected SHA-256.
     """
     return _HEADER.size, _HEADER.unpack_from(head)[2]
 
@@ -406,7 +429,7 @@ def _checked(contents: mmap.mmap, pack: PackFile, graph: CommitGraph) -> bool:
 
 
 def encode_changes(pack: PackFile, tables: ChangeTables) -> bytes:
-    """Encodes a pack's tables of changes as the content of their derived file."""
+    """Encodes the tables of what each commit of a pack changed, as the content of their file."""
     body = b"".join(
         bytes(table)
         for table in (

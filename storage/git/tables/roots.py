@@ -30,13 +30,16 @@ _roots: WeakKeyDictionary[PackFile, PackRoots] = WeakKeyDictionary()
 
 
 def has_roots(pack: PackFile) -> bool:
-    """Returns whether a pack's roots are cached or stored, and need no computing."""
+    """Returns whether a pack's roots, the objects that no other object in it refers to, are cached
+    or stored, and need no computing.
+    """
     return pack in _roots or has_derived(pack, ROOTS_KIND)
 
 
 def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
-    """Returns the roots of a pack of `objects`, read from its file or computed from
-    all its trees."""
+    """Returns a pack's roots, the objects that no other object in it refers to, read from their
+    file or computed from all its trees.
+    """
     roots = _roots.get(pack)
     if roots is not None:
         return roots
@@ -56,8 +59,8 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
 
 
 def merged_roots(packs: PackSet) -> PackRoots:
-    """Computes the roots of the pack that results from merging these packs. A large closed pack is
-    not read again.
+    """Computes which objects no other object refers to in the pack that results from merging these
+    packs. A large closed pack is not read again.
     """
     largest = max(packs.packs, key=lambda pack: pack.object_count)
     known = pack_roots(packs, largest)
