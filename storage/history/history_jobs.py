@@ -32,6 +32,7 @@ class Query[T](Job[T]):
         raise NotImplementedError
 
     def run(self, context: JobContext) -> T:
+        """Answers the query in a worker, with the caches that earlier jobs filled."""
         return self.answer(cached_history(context.repository))
 
 

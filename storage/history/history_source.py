@@ -55,7 +55,9 @@ _LOOKUP_BYTES = 400
 
 
 class UnstoredTree(Struct):
-    """A tree, with the type and content of those of its objects that the repository lacks."""
+    """A tree that exists only in memory, such as a trial merge's result, with the type and content
+    of those of its objects that the repository lacks.
+    """
 
     oid: bytes
     objects: dict[bytes, tuple[int, bytes]]
@@ -84,8 +86,8 @@ class Caches:
         self.ancestors: dict[bytes, Ancestors] = {}
 
     def make_room(self, entries: int) -> None:
-        """Counts the entries that are about to be added to the caches `trees` and `lookups`, and
-        clears both if they are full.
+        """Counts the tree entries that are about to be cached, and first clears the cached trees
+        and path lookups if they are over their limit.
         """
         if self.tree_entries > _TREE_ENTRIES_CACHED_MAX:
             self.trees, self.lookups, self.tree_entries = {}, {}, 0
@@ -152,8 +154,9 @@ class History:
             raise TooMuchWork
 
     def spend(self, steps: float = 1) -> None:
-        """Counts work against the query's budget, or else that of the running read. Raises
-        TooMuchWork when it is used up."""
+        """Counts work against the query's work budget, or else against that of the enclosing read
+        in the serving process. Raises TooMuchWork when it is used up.
+        """
         if self._left is not None:
             self._left -= steps
             if self._left < 0:
@@ -225,7 +228,7 @@ class History:
         return read_commit(self.objects, oid).parents
 
     def date_of(self, oid: bytes) -> int:
-        """Like `parents_of`, for the committer's date. It caches nothing."""
+        """Returns a commit's committer date, without the commit graph. It caches nothing."""
         self.spend()
         return (self._caches.commits.get(oid) or read_commit(self.objects, oid)).date
 
@@ -251,8 +254,8 @@ class History:
         return self._is_bounded and tree not in self._caches.trees and self.size(tree) > _WIDE_BYTES
 
     def child(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
-        """Looks up a name in a tree like `named`, but parses and caches the tree for later lookups,
-        unless it is too large.
+        """Returns (mode, id) of a name in a tree, or None; unlike `named`, it parses and caches the
+        tree for later lookups, unless it is too large.
         """
         known = self._caches.trees.get(tree)
         if known is not None:
@@ -315,8 +318,8 @@ class History:
         return found
 
     def found_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
-        """Looks up a path like `entry`, but without caching the trees; it suits walks, which need
-        one entry from many versions of a tree.
+        """Returns (mode, id) of the entry at a path below a tree, or None, without caching the
+        trees; it suits walks, which need one entry from many versions of a tree.
         """
         found: tuple[bytes, bytes] | None = (b"40000", tree)
         names = path.split(b"/")
@@ -328,7 +331,9 @@ class History:
         return found
 
     def cached_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
-        """Like `found_at`, but caches the result, for lookups that the next query will repeat."""
+        """Returns (mode, id) of the entry at a path below a tree, or None, and caches the result
+        for the next query.
+        """
         caches = self._caches
         lookups = caches.lookups
         if (tree, path) in lookups:
@@ -385,7 +390,7 @@ class History:
         return found
 
     def recalled(self, key: Hashable) -> list[Any] | None:
-        """Returns what `keep` has cached under `key`; None if it is gone."""
+        """Returns a result that an earlier query cached under `key`; None if it is gone."""
         return self._caches.versions.get(key)
 
     def keep(self, key: Hashable, found: list[Any], items: int) -> None:
@@ -412,8 +417,9 @@ class History:
         sizes[oid] = size
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:
-        """Maps a commit to the commit since which `path` is unchanged, as far as `remember` has
-        recorded it."""
+        """Returns the cached map from a commit to the ancestor since which `path` is unchanged, as
+        far as earlier walks have recorded it (`remember`).
+        """
         return self._caches.unchanged_since.setdefault(path, {})
 
     def remember(self, path: bytes, commits: list[bytes], since: bytes) -> None:
@@ -448,8 +454,8 @@ class History:
         return InvalidArgument(f"object {oid.hex()} is a {have}, not a {want}")
 
     def need(self, oid: bytes) -> None:
-        """Raises NotFound unless the caller may read this object by its id: the revision must have
-        it, and a ref that counts for this caller must have reached it.
+        """Raises NotFound unless the caller may read this object by its id: the repository must
+        have it at this revision, and a ref that counts for this caller must have reached it.
         """
         if not self.nameable([oid]):
             raise NotFound(f"object {oid.hex()} does not exist")

@@ -51,8 +51,8 @@ def series(history: History, base: bytes, head: bytes) -> list[bytes]:
 def mails_omit_changes(
     history: History, base: bytes, head: bytes, merged: UnstoredTree | None
 ) -> bool:
-    """Returns whether a merge of `head` into `base` may make changes that the mails of `series`
-    lack.
+    """Returns whether a merge of `head` into `base` may make changes that the patch mails of its
+    commits (`git format-patch`) lack.
 
     The mails omit merge commits. Without those there is one merge base, and only a rename in `base`
     can take a change to another path of the result `merged`.

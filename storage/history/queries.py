@@ -79,6 +79,7 @@ class Log(Query[Page[bytes]]):
     limit: int
 
     def answer(self, history: History) -> Page[bytes]:
+        """Returns one page of the commit ids that `git log` would list."""
         return _page(log_walk.commits_of(history, self.query), self.offset, self.limit)
 
 
@@ -91,6 +92,7 @@ class LogWithPaths(Query[Page[tuple[bytes, bytes]]]):
     limit: int
 
     def answer(self, history: History) -> Page[tuple[bytes, bytes]]:
+        """Returns one page of a log as (commit id, path of the followed file)."""
         return _page(log_walk.commits_with_paths(history, self.query), self.offset, self.limit)
 
 
@@ -102,6 +104,7 @@ class Count(Query[int]):
     at_most: int
 
     def answer(self, history: History) -> int:
+        """Counts the commits that `git log` would list."""
         return log_walk.count_commits(history, self.query, self.at_most)
 
 
@@ -115,6 +118,7 @@ class Diverging(Query[tuple[int, int]]):
     at_most: int
 
     def answer(self, history: History) -> tuple[int, int]:
+        """Compares two commits' histories, and counts the commits that only each one has."""
         return count_diverging(history, self.left, self.right, self.at_most)
 
 
@@ -127,6 +131,7 @@ class IsAncestor(Query[bool]):
     descendant: bytes
 
     def answer(self, history: History) -> bool:
+        """Returns whether one commit is an ancestor of another, or equal to it."""
         return merge_base.is_ancestor(history, self.ancestor, self.descendant)
 
 
@@ -141,6 +146,7 @@ class Reached(Query[list[bytes]]):
     commits: list[bytes]
 
     def answer(self, history: History) -> list[bytes]:
+        """Returns those of the query's commits that are reachable from any of its tips."""
         history.need_graph()
         width, key = history.hash_bytes, hashlib.sha256(self.tips).digest()
 
@@ -160,6 +166,7 @@ class Forced(Query[list[bool | None]]):
     moves: Sequence[tuple[bytes, bytes]]
 
     def answer(self, history: History) -> list[bool | None]:
+        """Returns whether each ref update is no fast-forward; None if its new object is absent."""
         objects = history.objects
 
         def is_forced(old: bytes, new: bytes) -> bool:
@@ -180,6 +187,7 @@ class MergeBases(Query[list[bytes]]):
     commits: list[bytes]
 
     def answer(self, history: History) -> list[bytes]:
+        """Returns the best common ancestors of the query's first commit and the others."""
         return merge_base.merge_bases(history, self.commits[0], self.commits[1:])
 
 
@@ -191,6 +199,7 @@ class Containing(Query[set[bytes]]):
     tips: list[bytes]
 
     def answer(self, history: History) -> set[bytes]:
+        """Returns the query's tips whose history contains its target commit."""
         return set(merge_base.containing(history, self.target, self.tips))
 
 
@@ -203,6 +212,7 @@ class LastCommits(Query[list[bytes | None]]):
     paths: list[bytes]
 
     def answer(self, history: History) -> list[bytes | None]:
+        """Returns the newest commit that changed each requested path; None if no commit had it."""
         return [log_walk.last_commit_for_path(history, self.tip, path) for path in self.paths]
 
 
@@ -221,6 +231,7 @@ class Tree(Query[Page[Listed]]):
     blobs_only: bool = False
 
     def answer(self, history: History) -> Page[Listed]:
+        """Returns one page of a tree's entries, of one level or recursively."""
         entries = list_tree(
             history,
             self.tree,
@@ -250,6 +261,7 @@ class PageOfFolder(Query[FolderPage]):
     limit: int
 
     def answer(self, history: History) -> FolderPage:
+        """Returns one page of a folder's entries, subfolders first, and their total number."""
         entries = history.tree(self.tree)
         history.hold_rows(entries, b"")
         names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
@@ -277,6 +289,7 @@ class Blobs(Query[Page[SizedBlob]]):
     lfs_only: bool
 
     def answer(self, history: History) -> Page[SizedBlob]:
+        """Returns one page of the files below a tree, with their sizes and LFS pointers."""
         blobs = _sized_blobs(history, self.tree, self.folder, self.after)
         wanted = (blob for blob in blobs if blob.pointer or not self.lfs_only)
         return _page_of_paths(wanted, self.limit, lambda blob: len(blob.entry.path))
@@ -290,6 +303,7 @@ class LfsFilesOfTree(Query[list[tuple[bytes, int]]]):
     tree: bytes
 
     def answer(self, history: History) -> list[tuple[bytes, int]]:
+        """Returns (id, size) of each distinct LFS file that a tree points to."""
         pointers = (blob.pointer for blob in _sized_blobs(history, self.tree, b"", b""))
         return list({one.oid: one.size for one in pointers if one}.items())
 
@@ -363,6 +377,7 @@ class Changes(Query[Page[Change]]):
     limit: int
 
     def answer(self, history: History) -> Page[Change]:
+        """Returns a page of the paths that differ between two trees, from the cache if it can."""
         for offset, kept in history.recalled(self._key()) or ():
             start, count = self.offset - offset, len(kept.items)
             stop = start + self.limit
@@ -375,7 +390,7 @@ class Changes(Query[Page[Change]]):
         return page
 
     def keep(self, history: History, found: Page[Change]) -> None:
-        """Caches an answer for the queries of the next pages."""
+        """Caches a list of changed paths, so that its next pages need no new diff."""
         size = _CHANGE_BYTES * len(found.items) + sum(map(path_bytes, found.items))
         key = self._key()
         history.keep(key, [(self.offset, found)], (size + len(key)) // _ITEM_BYTES)
@@ -407,6 +422,7 @@ class Stats(Query[DiffTotals]):
     comparison: Comparison
 
     def answer(self, history: History) -> DiffTotals:
+        """Counts the changed files, added lines and deleted lines between two trees."""
         changes, truncated_by = self.comparison.changes(history)
         bytes_max = self.comparison.diff_file_bytes_max
         additions = deletions = 0
@@ -443,6 +459,7 @@ class Search(Query[Page[Match]]):
     with_context: bool = False
 
     def answer(self, history: History) -> Page[Match]:
+        """Returns the matching lines in a tree's files, and the limit that ended the search."""
         budget_s = self.search_cpu_s
         try:
             with CpuBudget(budget_s) as budget:
@@ -490,6 +507,7 @@ class NamedFiles(Query[Page[bytes]]):
     after: bytes = b""  # the last path of the previous page
 
     def answer(self, history: History) -> Page[bytes]:
+        """Returns one page of the file paths that contain all search words."""
         return _page_of_paths(self._paths(history), self.limit, len)
 
     def _paths(self, history: History) -> Iterator[bytes]:
@@ -524,10 +542,12 @@ class Fsck(Query[Findings]):
     fork: RefValues | None = None
 
     def run(self, context: JobContext) -> Findings:
+        """Checks the repository in a worker, with its packs opened afresh instead of cached."""
         # The worker's cache has small packs in memory, and would hide damage on the disk.
         return self.answer(History(context.repository.open(PackCache())))
 
     def answer(self, history: History) -> Findings:
+        """Checks all packs, objects and refs, and returns the problems found."""
         return check_everything(
             history, dict(self.refs), self.problems_max, FsckPolicy(), self.fork
         )

@@ -57,8 +57,9 @@ def search(
     after: Position = (b"", 0),
     with_context: bool = False,
 ) -> tuple[list[Match], str]:
-    """Searches a tree's files. Returns the matching lines in the order of their paths, and the
-    limit that ended the search: "bytes", "matches" or "".
+    """Searches a tree's files for lines that match `pattern`, like `git grep`. Returns the matching
+    lines in the order of their paths, and the limit that ended the search: "bytes", "matches" or
+    "".
 
     `each_line`: a file without a match may still have a line that matches. `after`: the last
     match of the previous page. Raises CpuTimeSpent.

@@ -83,7 +83,9 @@ class PartWriter:
         self._pending = bytearray()
 
     def record(self, value: Record) -> None:
-        """Writes one record."""
+        """Writes one structured record of a streamed response, such as a diff's file header, as
+        JSON.
+        """
         body = encode_in_child(value)
         if len(body) > _RECORD_BYTES_MAX:
             raise result_too_large(len(body), _RECORD_BYTES_MAX)
@@ -106,7 +108,7 @@ class PartWriter:
         return len(data)
 
     def flush(self) -> None:
-        """Does nothing: parts are flushed when they are full."""
+        """Does nothing: the chunks of a streamed response are written when they are full."""
 
     def finish(self) -> None:
         """Flushes the rest, and reports the final size."""
@@ -139,7 +141,9 @@ class PartList:
         self._left = bytes_max
 
     def record(self, value: Record) -> None:
-        """Keeps one record."""
+        """Keeps one structured record of a streamed response, such as a diff's file header, in
+        memory.
+        """
         self._take(_RECORD_BYTES)
         self.parts.append(value)
 
@@ -158,7 +162,9 @@ class PartList:
 
 
 def decode_part(kind: bytes, body: bytes) -> Part:
-    """Returns a decoded record, or content bytes. Raises msgspec.DecodeError for a bad record."""
+    """Decodes one frame of a streamed response: a JSON record if `kind` is `J`, and otherwise
+    content bytes. Raises msgspec.DecodeError for a bad record.
+    """
     part: Part = decode(body, Record) if kind == b"J" else body
     return part
 
@@ -174,6 +180,7 @@ class Diff(Struct, tag=True):
     diff_bytes_max: int
 
     def write(self, history: History, out: PartWriter | PartList) -> None:
+        """Streams a record for each changed file, with its patch if requested, then the totals."""
         changes, truncated_by = self.comparison.changes(history)
         additions = deletions = files = 0
         left, attributes = self.diff_bytes_max, self.comparison.attributes(history)
@@ -228,6 +235,7 @@ class PatchFile(Struct, tag=True):
     warning: str = ""  # why that result is unknown
 
     def write(self, history: History, out: PartWriter) -> None:
+        """Streams the whole patch, or raises LimitExceeded before its first byte."""
         pieces, size = [], 0  # held back, so that a refusal comes before the first byte
         for piece in self._pieces(history):
             if (size := size + len(piece)) > self.diff_bytes_max:
@@ -287,6 +295,7 @@ class Blame(Struct, tag=True):
     ignored: Sequence[bytes] = ()  # commits
 
     def write(self, history: History, out: PartWriter | PartList) -> None:
+        """Blames the requested lines of a file, and streams a header and then each run of lines."""
         bytes_max, lines_max = self.blame_file_bytes_max, self.blame_lines_max
         size = history.objects.object_size(self.blob)
         if size > bytes_max:
@@ -336,6 +345,7 @@ class Archive(Struct, tag=True):
     lfs: LfsContents | None = None
 
     def write(self, history: History, out: PartWriter) -> None:
+        """Streams the files of a tree to `out` as a tar, tar.gz or zip file."""
         write_archive(
             history,
             self.tree,
@@ -360,6 +370,7 @@ class Bundle(Struct, tag=True):
     bundle_bytes_max: int
 
     def write(self, history: History, out: PartWriter, pack: Path) -> None:
+        """Streams a git bundle to `out`, using `pack` as a temporary file."""
         write_bundle(
             history,
             self.refs,
@@ -377,6 +388,7 @@ class Content(Struct, tag=True):
     oid: bytes
 
     def write(self, history: History, out: PartWriter) -> None:
+        """Streams the content of one git object to `out`."""
         out.write(history.read(self.oid)[1])
 
 
@@ -394,6 +406,7 @@ class WriteStream(Job[None]):
     out: Path
 
     def run(self, context: JobContext) -> None:
+        """Writes a streamed response, such as a diff, to a file, and reports how much is ready."""
         history = cached_history(context.repository)
         try:
             with self.out.open("xb") as file:

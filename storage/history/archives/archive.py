@@ -38,7 +38,8 @@ def write_archive(
     export: Export | None = None,
     lfs: LfsContents | None = None,
 ) -> None:
-    """Writes the archive of everything below `tree` to `out`, which need not be seekable.
+    """Writes everything below `tree` as a tar, tar.gz or zip file to `out`, which need not be
+    seekable.
 
     `moment` in seconds since 1970 for every entry. `comment` is the commit's id, or empty.
     `ArchiveFiles` explains the other arguments, and raises LimitExceeded.

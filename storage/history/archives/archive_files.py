@@ -25,7 +25,8 @@ _BYTES_PER_STEP = 4096
 
 
 class Export(Struct):
-    """The context for applying `.gitattributes` to a tar or zip download.
+    """The root tree, commit and refs that are needed to apply `.gitattributes` to a tar or zip
+    download.
 
     `root` is the root tree, and `folder` is the path of the archived tree within it.
     """
@@ -56,7 +57,7 @@ def may_substitute(history: History, tree: bytes) -> bool:
 
 
 class ArchiveFiles:
-    """Yields the entries below `tree` with their contents, for a tar or zip download.
+    """Iterates over a tree's files and folders with their contents, for a tar or zip download.
 
     `.gitattributes` applies only if `export` is given. With `lfs`, LFS files replace their
     pointers. `paths` limits the entries to those at or below these paths, and their parent folders.

@@ -1,4 +1,4 @@
-"""The LFS files in an archive: read piece by piece, and checked against their ids."""
+"""Reads the LFS files of a tar or zip download in pieces, and checks them against their ids."""
 
 from __future__ import annotations
 

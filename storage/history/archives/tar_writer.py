@@ -20,7 +20,9 @@ _CHECKSUM_START, _CHECKSUM_END = 148, 154
 
 
 class TarWriter:
-    """Writes tar entries that all have the modification time `moment`, in Unix seconds."""
+    """Writes a tar stream whose entries all have the same modification time (`moment`, in Unix
+    seconds).
+    """
 
     def __init__(
         self, write: Callable[[bytes], object], moment: int, comment: str, *, by_record: bool = True

@@ -45,7 +45,9 @@ class WantedLines:
 
     @classmethod
     def from_runs(cls, runs: Iterable[Sequence[int]]) -> WantedLines:
-        """Builds the map from the output of `runs`."""
+        """Builds a blame's line map from runs of (start in one version of the file, start in the
+        blamed file, length).
+        """
         lines: list[int | None] = []
         for start, line, count in runs:
             lines += [None] * (start - len(lines))
@@ -68,8 +70,8 @@ class WantedLines:
         return found
 
     def move(self, changed: Sequence[Hunk]) -> list[WantedLines]:
-        """Renumbers these lines for the parent version, before the hunks `changed`; returns the
-        lines that those hunks introduced.
+        """Renumbers the lines that a blame still traces to match the file's parent version, before
+        the hunks `changed`; returns the lines that those hunks introduced.
         """
         lines, start = self.lines, self.start
         kept = []
@@ -139,7 +141,9 @@ class BlamedLines(Struct, frozen=True):
 
     @property
     def path_bytes(self) -> int:
-        """The combined length of the original and the previous path, which no limit bounds."""
+        """The combined length of the file's paths in the blamed commit and in its parent, which no
+        limit bounds.
+        """
         return len(self.original_path) + (len(self.previous[1]) if self.previous else 0)
 
 

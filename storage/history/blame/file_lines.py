@@ -30,6 +30,7 @@ class LinesFrom(Query[bytes]):
     bytes_max: int
 
     def answer(self, history: History) -> bytes:
+        """Returns a file's text in UTF-8 from the requested line on, truncated to the limits."""
         file = io.BytesIO(as_utf8(history.blob(self.blob), self.charset))
         text = bytearray()
         for line in itertools.islice(file, self.first_line - 1, None):
@@ -68,6 +69,7 @@ class ReplacedLines(Query[Replaced]):
     bytes_max: int
 
     def answer(self, history: History) -> Replaced:
+        """Blames one line of a file, and returns the old lines that its commit replaced."""
         from quorepo.storage.history.diff.hunks import hunks  # loads pygit2, which is slow
 
         if self.line > count_lines(_content(history, self.commit, self.path)):

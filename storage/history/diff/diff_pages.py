@@ -85,6 +85,7 @@ class PageOfDiff(Query[DiffPage]):
     forces_text: bool = False  # as `git diff --text`
 
     def answer(self, history: History) -> DiffPage:
+        """Compares two commits with rename detection, and returns one page of file diffs."""
         old = history.root_of(self.old)[1] if self.old else None
         new = history.root_of(self.new)[1]
         history = history.including(self.merged)

@@ -69,6 +69,7 @@ class FindPointers(Job[list[FoundPointer]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[FoundPointer]:
+        """Lists, once each, the LFS pointers that a push's new commits add or move."""
         reader = open_with_new(context.repository, self.packs)
         return _new_pointers(reader, self.tips, self.accepted, self.commits_max)
 
@@ -82,6 +83,7 @@ class AllPointers(Query[list[FoundPointer]]):
     tips: Sequence[bytes]
 
     def answer(self, history: History) -> list[FoundPointer]:
+        """Lists, once each, the LFS pointers in the history of the query's tips."""
         return _new_pointers(history.reader, self.tips, ())
 
 
@@ -129,6 +131,9 @@ class FindUses(Job[list[Uses]]):
     own_urls: Sequence[str]
 
     def run(self, context: JobContext) -> list[Uses]:
+        """Returns, for each pushed tip, the paths at which its new commits add one of the given LFS
+        pointers.
+        """
         reader = open_with_new(context.repository, self.packs)
         commits = new_commits(reader, self.tips, self.accepted)
         trees, wanted = TreeEntries(reader.objects), set(self.pointers)
@@ -168,6 +173,7 @@ class UsesOwnServer(Job[bool]):
     own_urls: Sequence[str]
 
     def run(self, context: JobContext) -> bool:
+        """Returns whether the LFS configuration of any given tip points git-lfs to this cluster."""
         history = History(context.repository.open())
         return any(_uses_server(history, tip, self.own_urls) for tip in self.tips)
 
@@ -184,6 +190,9 @@ class FindServedPointers(Job[list[FoundPointer]]):
     own_urls: Sequence[str]
 
     def run(self, context: JobContext) -> list[FoundPointer]:
+        """Lists the LFS pointers in the history of those tips that use this cluster as their LFS
+        server.
+        """
         history = History(context.repository.open())
         tips = [tip for tip in self.tips if _uses_server(history, tip, self.own_urls)]
         return _new_pointers(history.reader, tips, ())
@@ -244,6 +253,7 @@ class FindChanges(Job[list[Paths]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[Paths]:
+        """Returns, for each pushed tip, which of the given paths its new commits change."""
         reader = open_with_new(context.repository, self.packs)
         commits = new_commits(reader, self.tips, self.accepted, self.commits_max)
         return _by_tip(reader, self.tips, commits, _Files(reader, self.paths).changed_by)
@@ -261,6 +271,7 @@ class FindDiscarded(Job[list[Paths]]):
     paths: Sequence[bytes]
 
     def run(self, context: JobContext) -> list[Paths]:
+        """Returns, for each branch update, the given paths whose latest change it discards."""
         files = _Files(open_with_new(context.repository, self.packs), self.paths)
         found = (sorted(files.discarded(old, new)) for old, new in self.updates)
         return [Paths(len(paths), paths[:_PATHS_MAX]) for paths in found]

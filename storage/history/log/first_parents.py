@@ -83,33 +83,33 @@ class FirstParents:
         self._last_number: tuple[bytes, int | None] = b"", None
 
     def rank(self, oid: bytes) -> int | None:
-        """Returns the rank of a commit; None if the pack lacks it."""
+        """Returns a commit's topological index (*rank*) in the pack; None if the pack lacks it."""
         if self._last_rank[0] != oid:
             self._last_rank = oid, self.table.rank(oid)
         return self._last_rank[1]
 
     def oid(self, rank: int) -> bytes:
-        """Returns the id of the commit with this rank."""
+        """Returns the id of the commit at this topological index in the pack."""
         oid = self.table.graph.oid_at(self._links.positions[rank])
         self._last_rank = oid, rank
         return oid
 
     def date(self, rank: int) -> int:
-        """Returns the committer date of the commit with this rank."""
+        """Returns the committer date of the commit at this topological index in the pack."""
         date = self._links.dates[rank]
         if date < 0:
             date = self._links.dates[rank] = self._commit(rank).date
         return date
 
     def number(self, oid: bytes) -> int | None:
-        """Returns the number of an object's entry; None if the pack lacks the object."""
+        """Returns an object's position among the pack's entries; None if the pack lacks it."""
         if self._last_number[0] != oid:
             offset = self.pack.find(oid)
             self._last_number = oid, None if offset is None else self.table.number_at(offset)
         return self._last_number[1]
 
     def oid_numbered(self, number: int) -> bytes:
-        """Returns the id of the object whose entry has this number."""
+        """Returns the id of the object at this position among the pack's entries."""
         oid = self.pack.oid_numbered(number)
         self._last_number = oid, number
         return oid
@@ -123,9 +123,9 @@ class FirstParents:
         date_min: int = 0,
         passed: bytearray | None = None,
     ) -> int:
-        """Follows first parents from `rank`, and returns the first commit that may change a path
-        with one of these hashes, is not above the rank `floor`, is older than `date_min`, or whose
-        parent is outside the pack.
+        """Follows first parents from the topological index `rank`, and returns the index of the
+        first commit that may change a path with one of these hashes, is not above `floor`, is older
+        than `date_min`, or whose parent is outside the pack.
 
         It also stops at a rank that is flagged in `passed`. It flags those that it passes, but may
         omit that without a `date_min`: the caller then has no other commit that could lead there.
@@ -170,7 +170,9 @@ class FirstParents:
 
 
 def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParents]:
-    """Returns a first-parent walker for each pack that has a precomputed table of changes."""
+    """Returns an object that follows first parents for each pack that has a precomputed table of
+    what its commits changed.
+    """
     objects = history.objects
     return [
         FirstParents(history, pack, table)
@@ -180,8 +182,8 @@ def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParent
 
 
 def line_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
-    """Returns the first of the walkers `lines` whose pack has the commit, and the commit's rank
-    there.
+    """Finds which of the per-pack first-parent walkers `lines` has the commit, and returns the
+    first such walker with the commit's topological index in its pack.
     """
     for line in lines:
         if (rank := line.rank(commit)) is not None:

@@ -50,6 +50,9 @@ class FolderCommits(Query[Traced]):
     earlier: Traced | None = None
 
     def answer(self, history: History) -> Traced:
+        """Searches for the last commit of each entry of a folder until the time limit, and returns
+        what is found and what is pending.
+        """
         history.need_graph()
         walk = _Walk(history, self.tip, self.folder, self.names, self.earlier)
         end = time.monotonic() + self.seconds
@@ -68,6 +71,7 @@ class LastCommitsOfEntries(Query[list[bytes]]):
     paths: list[bytes]
 
     def answer(self, history: History) -> list[bytes]:
+        """Returns the last commit that changed each requested path, with one walk per folder."""
         history.need_graph()
         places = [path.rpartition(b"/")[::2] for path in self.paths]
         folders: dict[bytes, list[bytes]] = {}

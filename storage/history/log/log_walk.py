@@ -62,7 +62,7 @@ class LogQuery:
 
 
 def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
-    """Yields the ids of the commits, in order."""
+    """Yields the ids of the commits that `git log` would list for the query, in its order."""
     history.need_graph()
     walk = _Walk(history, query)
     order = walk.topological() if query.topological else walk.by_date()
@@ -79,8 +79,9 @@ def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[byte
 
 
 def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
-    """Returns how many commits `commits_of` gives; counting stops at `at_most`, if that
-    is not 0."""
+    """Counts the commits that `git log` would list for the query; counting stops at `at_most`, if
+    that is not 0.
+    """
     history.need_graph()
     if not at_most and query == LogQuery(query.tips, query.exclusions):
         if query.exclusions:

@@ -50,7 +50,9 @@ def count_reached(history: History, table: PackChanges, tips: Iterable[bytes]) -
 def reaching(
     history: History, table: PackChanges, target: bytes, ranks: Mapping[bytes, int]
 ) -> set[bytes]:
-    """Returns the commits in `ranks` that reach `target`, which the closed `table` must have."""
+    """Returns the commits that reach `target`, among those that `ranks` maps to their topological
+    indexes in one pack. That pack must be closed, and its `table` must have `target`.
+    """
     low = table.rank(target)
     assert low is not None
     high = max([low, *ranks.values()])
@@ -67,7 +69,8 @@ def ranks_by_date(
     since: int | None,
     first_parent: bool,
 ) -> Iterator[int]:
-    """Finishes a walk by committer date, and yields the ranks of the remaining commits.
+    """Finishes a log by committer date inside one pack, and yields the topological indexes of the
+    remaining commits.
 
     `waiting` is the walk's queue, in order, and `reached` has all commits that it ever queued.
     """

@@ -27,6 +27,9 @@ class StepsTo(Query[list[bytes]]):
     held: list[bytes]
 
     def answer(self, history: History) -> list[bytes]:
+        """Returns the commits through which a mirror's remote ref can be pushed step by step,
+        oldest first and ending with the new tip.
+        """
         steps = [self.tip]
         if history.objects.object_type(self.tip) != COMMIT:
             return steps
@@ -51,6 +54,7 @@ class TipsBeyond(Query[set[bytes]]):
     tips: list[bytes]
 
     def answer(self, history: History) -> set[bytes]:
+        """Returns the query's tips whose history contains the given commit, or a tag's commit."""
         if (commit := _commit_of(history, self.oid)) is None:
             return set()
 

@@ -56,6 +56,7 @@ class DescribePush(Query[Pushed]):
     lists_commits: bool = True
 
     def answer(self, history: History) -> Pushed:
+        """Describes the commits of a ref update, for a webhook's push event."""
         pushed, ends = self._without_list(history)
         return _with_list(pushed, history, *ends) if ends else pushed
 

@@ -44,7 +44,7 @@ def misnamed(reader: CommitReader, refs: Sequence[Ref]) -> list[Ref]:
 
 
 def misnamed_warning(refs: Sequence[Ref]) -> str:
-    """Returns the warning about misnamed refs, in ASCII."""
+    """Returns an ASCII warning about refs whose name is the id of another commit."""
     names = ", ".join(name.decode() for name, _ in refs[:_NAMED_MAX])
     more = f" and {len(refs) - _NAMED_MAX} more" if refs[_NAMED_MAX:] else ""
     return (
@@ -64,6 +64,7 @@ class FindMisnamed(Job[list[Ref]]):
     tips: Sequence[bytes] | None
 
     def run(self, context: JobContext) -> list[Ref]:
+        """Returns the given refs that are named after a commit to which they do not point."""
         reader = open_with_new(context.repository, self.packs)
         found = misnamed(reader, self.refs)
         if self.tips is None or not found:

@@ -56,6 +56,7 @@ class FindForced(Job[list[bool]]):
     updates: Sequence[tuple[bytes, bytes]]
 
     def run(self, context: JobContext) -> list[bool]:
+        """Returns whether each ref update is anything but a fast-forward between commits."""
         reader = open_with_new(context.repository, self.packs)
         return [
             any(reader.objects.object_type(oid) != COMMIT for oid in (old, new))
@@ -73,6 +74,7 @@ class SharesHistory(Job[bool]):
     accepted: Sequence[bytes]
 
     def run(self, context: JobContext) -> bool:
+        """Returns whether the pushed tips and the already accepted tips reach a common commit."""
         reader = open_with_new(context.repository, self.packs)
         tips = reader.roots(self.tips).commits
         commits = commits_between(reader, tips, reader.roots(self.accepted).commits)
@@ -91,6 +93,7 @@ class FindLargeFiles(Job[list[LargeFile | None]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[LargeFile | None]:
+        """Returns, for each pushed tip, a file over the size limit that it adds, or None."""
         reader = open_with_new(context.repository, self.packs)
         roots = reader.roots(self.tips)
         commits = new_commits(reader, self.tips, self.accepted, self.commits_max)
@@ -156,8 +159,9 @@ def new_commits(
 def changed_blobs(
     trees: TreeEntries, root: bytes, bases: list[bytes], seen: set[bytes]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields (path, id) for the blobs below `root` that no base has at that path; a long path is
-    truncated to its end. Skips the folders in `seen`, and adds the others.
+    """Yields (path, id) for the blobs below the tree `root` that none of the trees `bases` has at
+    that path; a long path is truncated to its end. Skips the folders in `seen`, and adds the
+    others.
     """
     pending = [(b"", root, bases)]
     while pending:

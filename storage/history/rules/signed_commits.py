@@ -102,6 +102,9 @@ class ListSigners(Job[tuple[set[str], set[str]]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> tuple[set[str], set[str]]:
+        """Returns the ids of the keys that signed the new commits, and the callers for whom the
+        server is said to have signed.
+        """
         reader = open_with_new(context.repository, self.packs)
         tips, accepted = reader.roots(self.tips).commits, [*self.accepted]
         for tip in tips if self.mainline else ():
@@ -129,6 +132,9 @@ class FindUnsigned(Job[list[str]]):
     pushers: set[str]  # the callers whom the rule names
 
     def run(self, context: JobContext) -> list[str]:
+        """Returns, for each pushed tip, why a signature rule refuses one of its new commits; empty
+        if all pass.
+        """
         reader = open_with_new(context.repository, self.packs)
         found: dict[bytes, str] = {}
         for oid in reversed(new_commits(reader, self.tips, self.accepted).new):

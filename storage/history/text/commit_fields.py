@@ -22,7 +22,9 @@ _BY_GIT = (b"Signed-off-by: ", b"(cherry picked from commit ")
 
 
 def fields_of(commit: bytes, mailmap: bytes) -> dict[bytes, bytes]:
-    """Values in UTF-8, by their placeholders without `%`."""
+    """Parses a commit into the UTF-8 values of git's pretty-format placeholders, keyed without `%`,
+    such as `an`.
+    """
     header = dict(line.partition(b" ")[::2] for line in commit.partition(b"\n\n")[0].split(b"\n"))
     encoding = header.get(b"encoding", b"")
     texts = [

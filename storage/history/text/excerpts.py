@@ -50,6 +50,7 @@ class ShortCommit(Excerpt[tuple[CommitText, int]]):
     header_bytes_max: int
 
     def of(self, kind: int, content: bytes) -> tuple[CommitText, int]:
+        """Parses a commit, and returns its truncated fields and the size of its whole message."""
         text, kept = commit_text(content, len(self.oid)), self.header_bytes_max + 1
         short = CommitText(
             text.tree,
@@ -70,6 +71,7 @@ class ShortTag(Excerpt[tuple[TagText, int]]):
     header_bytes_max: int
 
     def of(self, kind: int, content: bytes) -> tuple[TagText, int]:
+        """Parses a tag, and returns its truncated fields and the size of its whole message."""
         text, kept = tag_text(content), self.header_bytes_max + 1
         short = text._replace(
             name=text.name[:kept],
