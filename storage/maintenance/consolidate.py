@@ -55,7 +55,8 @@ def merge_packs(
     options: SearchOptions | None = None,
     islands: Islands | None = None,
 ) -> IngestResult | None:
-    """Merges all packs of `packs`, written to `upload` and moved into the group's quarantine.
+    """Merges `packs` into one new pack, which is written to `upload` and then moved into the
+    group's quarantine.
 
     With `keep`, only those objects are taken. With `options`, missing deltas are made. Returns None
     when no object is left, or the pack saves less than the options ask; then, and on failure, no

@@ -93,7 +93,9 @@ class DeltaSearch:
         self._walk.run(options.head, done, self._must_stop)
 
     def write(self, kind: int) -> None:
-        """Writes objects of one type. Those of the first commit come first, and lie together."""
+        """Writes trees or blobs (`kind`) to the merged pack, as deltas among the versions of each
+        path where possible. Those of the first commit come first, and lie together.
+        """
         lineages = self._walk.lineages.pop(kind, [])
         if lineages:
             self._deadline_s = max(self._deadline_s, time.thread_time()) + self._share_s

@@ -65,7 +65,9 @@ class Islands:
         self.is_tangled = not self._is_single and self._has_many_crossings()
 
     def of(self, oid: bytes) -> int:
-        """Returns an object's island."""
+        """Returns an object's delta island: whether the default branch, another branch or tag, or
+        neither reaches it.
+        """
         offset = self._largest.find(oid)
         if offset is None:
             return self._by_oid.get(oid, OTHERS)

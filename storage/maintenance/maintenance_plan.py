@@ -44,7 +44,7 @@ class PackSize(NamedTuple):
 
     @property
     def new_bytes(self) -> int:
-        """The bytes that clients have added with this pack."""
+        """The bytes that clients added with this pack: its size without copied delta bases."""
         return self.pack_bytes - self.base_bytes
 
 
@@ -58,7 +58,9 @@ class Bound(NamedTuple):
     object_count: int = sys.maxsize
 
     def holds(self, packs: Sequence[PackSize]) -> bool:
-        """Returns whether the packs together fit within both limits."""
+        """Returns whether the packs together fit within the bytes and the objects that one merge or
+        prune may rewrite.
+        """
         return (
             sum(pack.pack_bytes for pack in packs) <= self.pack_bytes
             and sum(pack.object_count for pack in packs) <= self.object_count
@@ -88,8 +90,8 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
 
 
 def geometric_minimal(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """Chooses like `geometric`, but merges fewer packs: only enough small ones to get down to a
-    third of `packs_max`, plus the next ones of similar size.
+    """Chooses few packs to merge: of those that a geometric repack would take, only enough small
+    ones to get down to a third of `packs_max`, plus the next ones of similar size.
 
     Every replica checks every copy of an object. Under steady pushes this makes half as many
     copies, because packs of about one size wait for each other instead of being merged in pairs.
@@ -235,7 +237,8 @@ def most_unreachable(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> l
 
 
 def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
-    """Returns the number of the repository's maintenance interval at `time_s`.
+    """Returns the sequence number of the period of `interval_s` seconds that contains `time_s`, for
+    scheduling a repository's maintenance.
 
     Each repository's intervals have their own fixed offset, which spreads the work.
     """
@@ -244,8 +247,8 @@ def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
 
 
 def turns_without_walk(created: int, covered: int) -> range:
-    """Returns the maintenance intervals (see `turn_of`) in which an estimate of a repository's
-    unreachable bytes may replace a full reachability walk.
+    """Returns the numbers of the maintenance periods (`turn_of`) in which a prune may estimate a
+    repository's unreachable bytes instead of walking all its objects.
 
     Walks fall due at fixed distances from the turn in which it was `created`, so all nodes agree on
     them without a record. None is owed for the turns up to `covered`.

@@ -73,7 +73,9 @@ class SourcePacks(PackSet):
                 self._listed[oid] = pack, offset
 
     def locate(self, oid: bytes) -> Location | None:
-        """Returns the object's copy in the pack with most objects."""
+        """Returns an object's pack and offset, preferring the pack with most objects; None if it is
+        absent.
+        """
         for pack in self._large:
             if (offset := pack.find(oid)) is not None:
                 return pack, offset
@@ -130,7 +132,7 @@ class Merger:
         self._position = file.write(_PACK_HEADER.pack(b"PACK", 2, 0))
 
     def depth_of(self, oid: bytes) -> int:
-        """Returns the number of deltas between a written object and a whole one."""
+        """Returns the length of an object's delta chain in the merged pack; 0 if it is whole."""
         return self._depths[self.numbers[oid]]
 
     def allows(self, oid: bytes, base: bytes) -> bool:
@@ -149,7 +151,7 @@ class Merger:
                     self.copy(oid, pack, offsets[number], ends[number])
 
     def finish(self) -> None:
-        """Puts the number of objects into the header."""
+        """Writes the final number of objects into the merged pack's header."""
         self._file.seek(0)
         self._file.write(_PACK_HEADER.pack(b"PACK", 2, len(self.offsets)))
         self._file.seek(0, os.SEEK_END)
@@ -219,7 +221,7 @@ class Merger:
             self.write_whole(oid)
 
     def write_whole(self, oid: bytes) -> None:
-        """Writes an object without a base."""
+        """Writes an object to the merged pack in full, not as a delta."""
         pack, offset = self._packs.located(oid)
         if _is_delta(pack, offset):
             type_num, content = self._packs.get_at(pack, offset)

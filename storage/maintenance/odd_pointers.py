@@ -43,8 +43,9 @@ class OddPointers(Struct):
 
 
 class FindOddPointers(Job[OddPointers]):
-    """The job that finds the stored pointers to `files` that differ from the form that git-lfs
-    writes. A worker reads a pack's small blobs once. The job pauses after `search_s`."""
+    """The job that finds the stored pointers to some LFS files (`files`) that differ from the form
+    that git-lfs writes. A worker reads a pack's small blobs once. The job pauses after `search_s`.
+    """
 
     name = "pointers"
     files: list[bytes]
@@ -52,6 +53,7 @@ class FindOddPointers(Job[OddPointers]):
     skipped: frozenset[bytes] = frozenset()  # digests of the packs that earlier jobs have searched
 
     def run(self, context: JobContext) -> OddPointers:
+        """Searches pack after pack for non-canonical LFS pointers, until the time limit."""
         packs, files = context.repository.open(), set(self.files)
         ends_at = time.monotonic() + self.search_s
         result = OddPointers({}, set())

@@ -59,7 +59,8 @@ def check_replacement(
     complete: bool = True,
     retained: Callable[[], Container[bytes]] | None = None,
 ) -> int:
-    """Checks the packs `added` against those `removed`; returns the number of their objects.
+    """Verifies that the new packs `added` hold the right objects to replace the packs `removed`;
+    returns the number of their objects.
 
     Without `complete`, `removed` names only some of the replaced packs, and `added` may hold more
     than they do. With `retained`, objects that its answer does not contain must be missing; it is
@@ -144,7 +145,8 @@ def _checked_objects(
 
 
 def new_pack_file(repository: PackSetDescription, digest: bytes) -> PackFile:
-    """Returns a pack that is not in the repository's set yet.
+    """Returns a reader for a replacement pack that the repository does not list yet, normally in
+    quarantine.
 
     Its first read searches for the files.
     """

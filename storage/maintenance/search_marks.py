@@ -1,4 +1,4 @@
-"""The derived file which says whether a pack's objects were searched for deltas.
+"""Keeps a marker file for each pack that says whether a repack has searched its objects for deltas.
 
 It holds one number: the bytes of the pack, or of all packs in a search that saved too little to
 replace them. It is 0 if a merge had no time for the whole search. A lost or wrong file only repeats
