@@ -17,7 +17,9 @@ _EXIT_NO_PARSER = 4
 
 
 def unsafe_html(text: str, cpu_s: float, length_max: int) -> str | None:
-    """Returns unsanitised HTML, or None if the parser is missing, crashes or exceeds a limit."""
+    """Converts Markdown to unsanitised HTML; returns None if the parser is missing, crashes or
+    exceeds a limit.
+    """
     command = [sys.executable, "-P", __file__, str(cpu_s), str(length_max)]
     ended = subprocess.run(command, input=text.encode(), capture_output=True, check=False)
     if ended.returncode < 0 or ended.returncode in (_EXIT_TOO_LARGE, _EXIT_NO_PARSER):

@@ -18,15 +18,15 @@ def code_html(text: str) -> str:
 
 
 def file_html(path: str, text: str) -> str:
-    """Escapes lines of a file as `code_html` does, but keeps right-to-left sentences in reading
-    order if the file is prose.
+    """Escapes lines of a file as HTML with invisible characters shown, and keeps right-to-left
+    sentences in reading order if the file is prose.
     """
     return isolate_file(path, token_html(text))
 
 
 def token_html(text: str) -> str:
-    """Escapes a part of a line as `code_html` does, but does not wrap right-to-left text in
-    `<bdi>`.
+    """Escapes a part of a line as HTML with invisible characters shown, but does not wrap
+    right-to-left text in `<bdi>`.
     """
     return marked_html(html.escape(text, quote=False))
 

@@ -54,7 +54,9 @@ def replace_invisible(text: str, shown: Callable[[str], str]) -> str:
 
 
 def has_invisible(text: str) -> bool:
-    """Returns whether `replace_invisible` would replace a character."""
+    """Returns whether a text has an invisible or bidirectional control character that ordinary
+    writing does not need.
+    """
     return not all(map(_is_ordinary, _RUN.finditer(text)))
 
 

@@ -35,6 +35,7 @@ class Highlight(Query[Highlighted]):
     cpu_s: float
 
     def answer(self, history: History) -> Highlighted:
+        """Returns the syntax-highlighted HTML of a file's lines, and the name of its language."""
         from quorepo.storage.markup.highlighting import highlight_file
 
         return Highlighted(*highlight_file(self.file_name, self.lines, self.cpu_s))
@@ -63,6 +64,9 @@ class HighlightExcerpts(Query[list[dict[int, str]]]):
     merged: UnstoredTree | None = None
 
     def answer(self, history: History) -> list[dict[int, str]]:
+        """Returns the highlighted HTML of each file excerpt by line number, until the time or size
+        limit.
+        """
         history = history.including(self.merged)
         found, length = [], 0
         with CpuBudget(self.cpu_s) as budget, contextlib.suppress(CpuTimeSpent):
@@ -102,6 +106,7 @@ class RenderMarkdown(Query[str | None]):
     cpu_s: float
 
     def answer(self, history: History) -> str | None:
+        """Renders Markdown as sanitised HTML; returns None if that exceeds a limit."""
         from quorepo.storage.markup.markdown import render_markdown
 
         return render_markdown(self.text, self.links, self.cpu_s)

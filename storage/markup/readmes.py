@@ -26,6 +26,7 @@ class FindReadmes(Excerpt[list[bytes]]):
     """The job that finds the README names in a tree that is too large to parse outside a worker."""
 
     def of(self, kind: int, content: bytes) -> list[bytes]:
+        """Returns the names of the READMEs in a tree's content, the best first."""
         entries = named_entry_pattern(len(self.oid)).finditer(content)
         return _best(entry[2] for entry in entries)
 
