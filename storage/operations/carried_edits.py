@@ -26,7 +26,9 @@ class FileRule(Struct, frozen=True):
 
 
 class CarriedEdit(NamedTuple):
-    """An edit of the path `old` that a merge has applied to the path `new`."""
+    """An edit of the file `old` that a merge has applied to the file `new`, because it detected a
+    rename.
+    """
 
     old: bytes
     new: bytes

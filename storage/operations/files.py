@@ -1,4 +1,5 @@
-"""Edits a tree path by path, for CommitFiles.
+"""Applies the file writes, moves and deletions of a new commit (CommitFiles) to a tree, path by
+path.
 
 Folders are read when a path leads into them and written when something in them changed; one that
 became empty goes, as in git. Refusals name the path and change nothing.

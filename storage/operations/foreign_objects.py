@@ -1,4 +1,4 @@
-"""Packs the objects that a new tip needs from another repository, the source.
+"""Packs the objects that a ref's new value needs from another repository.
 
 The pack gets each object that the tip reaches and the target lacks, and no other object, not even
 as the base of a delta.
@@ -31,8 +31,8 @@ def write_needed(
     file: BinaryIO, objects: NewObjects, tip: bytes, usable: PackSet, disk: DiskReserve,
     limits: StorageLimits,
 ) -> int:  # fmt: skip
-    """Writes one pack with the new objects and those that `tip` needs from the source repository.
-    Returns how many objects it has.
+    """Writes one pack with the objects that an operation created and those that `tip` needs from
+    another repository. Returns how many objects it has.
 
     `objects` reads both repositories. `usable` are the objects that the target may use.
     Raises LimitExceeded, StorageFull.

@@ -132,6 +132,7 @@ class ListPushed(Job[list[dict[bytes, bytes]]]):
     pushes: Sequence[Pushed]
 
     def run(self, context: JobContext) -> list[dict[bytes, bytes]]:
+        """Returns, for each push to land, the commits that the target branch lacks."""
         stored = context.repository.open()
         branch, lists = _Branch(stored, self.tip), []
         for push in self.pushes:
@@ -169,6 +170,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
     file_rules: Sequence[FileRule] = ()
 
     def run(self, context: JobContext) -> list[Landed | NotLanded]:
+        """Rebases or merges each push onto the branch in turn, and returns each one's result."""
         chain = _Chain(self, context)
         results: list[Landed | NotLanded] = []
         try:

@@ -390,8 +390,9 @@ def combine(
 def check_merge(
     objects: NewObjects, spec: Merge | Pick, folder: Path, texts: Texts | None = None
 ) -> CleanMerge | Conflicts:
-    """Runs a merge for a dry run, with the same code as `combine`, so that the
-    two cannot disagree."""
+    """Tries a merge or cherry-pick as a dry run, with the same code as the real one (`combine`), so
+    that the two cannot disagree.
+    """
     with _merger(objects, folder, texts) as merger:
         made = _combine(merger, spec)
         bases = merger.bases(spec.ours, spec.theirs) if isinstance(spec, Merge) else []

@@ -64,7 +64,7 @@ class NewObjects:
 
     @functools.cached_property
     def history(self) -> History:
-        """Reads the trees and blobs, the new ones too."""
+        """A reader of trees and blobs that sees both the stored and the newly created ones."""
         return _Sources(self)
 
     def base_trees(self) -> list[tuple[bytes, bytes]]:

@@ -48,8 +48,8 @@ _FSCK_WARNINGS_MAX = 5  # they are stored in the log
 
 
 class FileAction(Struct):
-    """One file change of a new commit, like `Action`, but with its content given as a byte range
-    (start, end) of the uploaded data.
+    """One file change of a new commit, with its content given as a byte range (start, end) of the
+    uploaded data; otherwise like `Action`.
     """
 
     kind: str
@@ -60,6 +60,7 @@ class FileAction(Struct):
     expected: bytes = b""
 
     def with_content(self, whole: bytes) -> Action:
+        """Returns this file change with its content sliced out of the uploaded data `whole`."""
         content = None if self.content is None else whole[slice(*self.content)]
         return Action(self.kind, self.path, self.previous_path, self.mode, content, self.expected)
 
@@ -90,6 +91,7 @@ class CommitFiles(Struct, tag=True):
             return file.read(end - start)
 
     def make(self, objects: NewObjects) -> Made:
+        """Applies the file changes, and adds the new blobs, trees and commit to `objects`."""
         old_tree = objects.tree_of(self.base) if self.base else None
         content = self.content_file.read_bytes() if self.content_file else self.small_content
         actions = [action.with_content(content) for action in self.actions]
@@ -123,16 +125,20 @@ class MakeTag(Struct, tag=True):
     message: bytes
 
     def make(self, objects: NewObjects) -> Made:
+        """Adds the annotated tag to `objects`, and returns its id and the client's response."""
         tag = objects.add_tag(self.target, self.name, self.tagger, self.message)
         return Made(tag, {"oid": tag.hex(), "target": self.target.hex()})
 
 
 class Fetch(Struct, tag=True):
-    """The operation that points a ref at an object of a source repository. It creates no object."""
+    """The operation that points a ref at an object which is copied from another repository. It
+    creates no object.
+    """
 
     oid: bytes
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+        """Returns the ref's new value and the client's response, without creating an object."""
         return self.oid, {"oid": self.oid.hex()}
 
 
@@ -168,6 +174,9 @@ class Operate(Job[Made | Conflicts]):
     keeps: bytes | None = None  # the value of `ref`, if a tag must stay and a branch only advance
 
     def run(self, context: JobContext) -> Made | Conflicts:
+        """Runs a commit, tag, merge or similar operation, and returns the ref's new value with a
+        verified pack, or the conflicts.
+        """
         stored = cached_history(context.repository)
         objects = NewObjects(stored.objects, self.signer, stored)
         if isinstance(self.operation, CommitFiles | MakeTag):
@@ -238,7 +247,9 @@ class Refused(Struct, tag=True):
 
 
 class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
-    """The job for a merge's dry run: it merges and verifies like `Operate`, storing nothing."""
+    """The job for a merge's dry run: it merges and verifies the result as a real merge does, but
+    stores nothing.
+    """
 
     name = "operate"
     is_patient = True
@@ -248,6 +259,7 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
     fsck: Mapping[str, str] | None = None
 
     def run(self, context: JobContext) -> CleanMerge | Conflicts | Refused:
+        """Merges without storing anything, and returns the result, the conflicts or the refusal."""
         stored = cached_history(context.repository)
         objects = NewObjects(stored.objects, stored=stored)
         file = io.BytesIO()

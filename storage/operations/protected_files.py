@@ -61,6 +61,7 @@ class FindProtectedChanges(Job[list[FileChange | None]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> list[FileChange | None]:
+        """Returns, for each ref update, a change to a file that a rule protects, or None."""
         reader = open_with_new(context.repository, self.packs)
         tips = [move.new for move in self.moves]
         commits = new_commits(reader, tips, self.accepted, self.commits_max)

@@ -44,7 +44,9 @@ _ByGrowth = dict[frozenset[tuple[bytes, int]], list[bytes]]  # commits
 
 
 class Replay:
-    """Applies commits, oldest first, to the target `onto`, and collects warnings about them."""
+    """Applies the commits of a rebase or a landing, oldest first, to the target branch, and
+    collects warnings about them.
+    """
 
     def __init__(
         self, objects: NewObjects, contents: Contents, commits: Sequence[bytes], onto: bytes,
@@ -71,7 +73,8 @@ class Replay:
         self._merges_left = _SEARCH_MERGES_MAX
 
     def apply(self, trees: ThreeWay, index: int, tree: bytes) -> bytes | list[Conflict] | None:
-        """Returns `tree` with the change of commit `index`; None if it has that change already.
+        """Merges the change of the replayed commit number `index` into `tree`, and returns the new
+        tree or the conflicts; None if `tree` has that change already.
 
         Raises as `ThreeWay.check_carried`.
         """
@@ -161,8 +164,8 @@ class Replay:
         return found
 
     def may_skip(self, commit: bytes, tree: bytes) -> bool:
-        """Returns whether a commit that the target has a copy of (see `copies`) can be skipped
-        without losing its change.
+        """Returns whether a replayed commit that already has an equivalent on the target branch
+        (`copies`) can be skipped without losing its change.
 
         It can if `tree` has the change, or if the target itself has changed those lines again. A
         change that still applies was undone, and only the author knows whether it is wanted.

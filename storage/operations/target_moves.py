@@ -31,6 +31,7 @@ class ExactPaths(PathFilter):
         self._files = self._folders.union(paths)
 
     def matches(self, path: bytes) -> bool:
+        """Returns whether `path` is one of the given paths, or one of their parent folders."""
         return path in self._files
 
     def enters(self, folder: bytes) -> bool:
@@ -39,7 +40,9 @@ class ExactPaths(PathFilter):
 
 
 class TargetMoves:
-    """The renames between the trees `start` and `onto` that affect the replayed `changes`."""
+    """The renames on the target branch of a rebase or a landing, between the trees `start` and
+    `onto`, that affect the files which the replayed commits change.
+    """
 
     def __init__(
         self, history: History, start: bytes, onto: bytes, changes: Iterable[Change]
@@ -80,8 +83,8 @@ class TargetMoves:
     def narrowed(
         self, ancestor: bytes, ours: bytes, theirs: bytes, changes: Sequence[Change]
     ) -> tuple[list[Change], dict[bytes, Move]] | None:
-        """Returns only those of our changes and renames that affect the paths in their `changes`;
-        None if the merge must compare the whole trees.
+        """Returns only those changes and renames from `ancestor` to `ours` that affect the paths of
+        the replayed commit's `changes`; None if the merge must compare the whole trees.
         """
         at, touched = self.at, {change.path: change for change in changes}
         if not all(at(theirs, folder) for folder in moved_folders(changes)):

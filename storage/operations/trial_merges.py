@@ -1,4 +1,5 @@
-"""The trial merge behind a comparison, whose result is returned to the caller and never stored.
+"""Merges two commits without storing the result, so that a comparison can show what merging them
+would change.
 
 A diff from a merge base can lack changes that a merge makes: the merge uses all bases, and
 follows renames.
@@ -44,6 +45,7 @@ class TryMerge(Query[Trial]):
     folder: Path  # the merge creates and removes it
 
     def answer(self, history: History) -> Trial:
+        """Merges two commits without storing the result, for a comparison to show."""
         return self._trial(history, checks_folders=True)
 
     def _trial(self, history: History, *, checks_folders: bool) -> Trial:
