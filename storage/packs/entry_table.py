@@ -64,5 +64,7 @@ def decode_entries(contents: Contents, digest: bytes, count: int) -> EntryTable 
 
 
 def entries_checksum(head: bytes) -> tuple[int, int]:
-    """Returns where the body of a table's file starts, and the CRC-32 that it must have."""
+    """Parses the header of a pack's reverse index file, and returns the offset of its body and the
+    expected CRC-32.
+    """
     return _HEADER.size, _HEADER.unpack_from(head)[-1]

@@ -55,18 +55,22 @@ class PackIndex:
         return hasher.digest() == self._contents[-self._name_bytes :]
 
     def name_at(self, position: int) -> bytes:
+        """Returns the object id at this position of the index, which is sorted by id."""
         start = _NAMES_START + position * self._name_bytes
         return self._contents[start : start + self._name_bytes]
 
     def names_at(self, positions: Iterable[int]) -> list[bytes]:
+        """Returns the object ids at these positions of the index, which is sorted by id."""
         contents, width = self._contents, self._name_bytes
         return [contents[(at := _NAMES_START + one * width) : at + width] for one in positions]
 
     def crc32_at(self, position: int) -> int:
+        """Returns the CRC-32 of the pack entry of the object at this position of the index."""
         start = self._offsets - (self.count - position) * 4
         return int.from_bytes(self._contents[start : start + 4], "big")
 
     def offset_at(self, position: int) -> int:
+        """Returns the pack offset of the object at this position of the index."""
         offset: int = _OFFSET.unpack_from(self._contents, self._offsets + position * 4)[0]
         if offset < _LARGE_OFFSET:
             return offset

@@ -20,7 +20,9 @@ _HEADERS = {number: name + b" %d\0" for number, name in TYPE_NAMES.items()}
 
 
 def plain_hasher(object_format: ObjectFormat) -> ObjectHasher:
-    """Returns the hasher for objects that are already stored."""
+    """Returns a function that computes object ids without SHA-1 collision detection, for objects
+    that are already stored.
+    """
     new_hash = getattr(hashlib, object_format.value)
 
     def object_id(type_num: int, content: bytes) -> bytes:
@@ -34,7 +36,9 @@ def plain_hasher(object_format: ObjectFormat) -> ObjectHasher:
 
 @functools.cache
 def detecting_hasher(object_format: ObjectFormat) -> ObjectHasher:
-    """Returns the hasher for new objects. It raises CorruptPack for a crafted collision."""
+    """Returns a function that computes the ids of new objects, with SHA-1 collision detection. It
+    raises CorruptPack for a crafted collision.
+    """
     if object_format is not ObjectFormat.SHA1:
         return plain_hasher(object_format)
     try:

@@ -31,8 +31,8 @@ def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
 
 
 def may_open(objects: PackSet) -> bool:
-    """Returns whether the packs have so few objects that `open_packs` needs little memory. It opens
-    their indexes, so call it in a thread.
+    """Returns whether the packs have so few objects that opening all of them needs little memory.
+    It opens their indexes, so call it in a thread.
     """
     return sum(pack.object_count for pack in objects.packs) <= _OBJECTS_OPEN_MAX
 

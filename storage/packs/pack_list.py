@@ -47,14 +47,16 @@ class PackList(Counted):
             self.digests += tuple(pack.digest for pack in packs)
 
     def unindexed(self, count: int) -> list[PackFile]:
-        """Returns, in order, those of the first `count` packs that the lookup table `small` may not
-        cover.
+        """Returns, in order, those of the first `count` packs whose objects may be missing from the
+        combined lookup table of small packs.
         """
         with self._lock:
             return [pack for pack, place in self._unindexed.items() if place < count]
 
     def index(self, pack: PackFile) -> bool:
-        """Adds a pack's objects to the index of small packs. Returns False if it is too large."""
+        """Adds a pack's objects to the combined lookup table of small packs. Returns False if it is
+        too large.
+        """
         if pack.object_count > _SMALL_PACK_OBJECTS_MAX:
             return False
         with self._lock:
@@ -69,8 +71,8 @@ class PackList(Counted):
         return True
 
     def counted_parts(self) -> list[Counted]:
-        """Returns the objects whose memory counts towards this list: itself, its packs and their
-        shared files.
+        """Returns the Python objects whose memory a cache must count for this list: itself, its
+        packs and their shared files.
         """
         packs = self.packs
         return [self, *packs, *(pack.shared for pack in packs)]

@@ -62,8 +62,8 @@ class MemoryLimit:
         self._checked_at = _noted_bytes
 
     def new_tally_if_due(self) -> Tally | None:
-        """Returns a new `Tally` if the memory of open packs has grown enough that the cache should
-        be measured again; otherwise None.
+        """Returns an empty memory counter (`Tally`) if open packs have grown enough that their
+        cache should be measured again; otherwise None.
 
         The cache then adds its entries, the newest first, and drops those that do not fit.
         """

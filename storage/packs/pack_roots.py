@@ -41,8 +41,8 @@ class PackRoots:
 
 
 def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
-    """Builds `PackRoots` from the ids and types of the roots of a pack that contains everything its
-    objects refer to.
+    """Builds the record of a self-contained pack's roots, the objects that no other object in it
+    refers to, from their ids and types.
     """
     if len(roots) > _ROOTS_MAX or not {COMMIT, TAG}.issuperset(roots.values()):
         return PackRoots(False)
@@ -54,8 +54,10 @@ def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
 
 
 def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
-    """Encodes a roots file: magic, pack digest, state (one byte), number of commits (4), ids, and
-    the SHA-256 of all that."""
+    """Encodes the file that lists a pack's roots, the objects that no other object in it refers to.
+    It has the magic, pack digest, state (one byte), number of commits (4), ids, and the SHA-256 of
+    all that.
+    """
     state = _STATES[roots.has_ref_deltas] if roots.is_usable else 0
     counts = bytes([state]) + len(roots.commits).to_bytes(4, "big")
     body = b"".join([_MAGIC, digest, counts, *roots.commits, *roots.tags])
@@ -63,7 +65,9 @@ def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
 
 
 def decode_roots(content: bytes, digest: bytes, hash_bytes: int) -> PackRoots | None:
-    """Parses the output of `encode_roots`; None if it is damaged or belongs to another pack."""
+    """Parses the file that lists the objects of a pack that no other object in it refers to; None
+    if it is damaged or belongs to another pack.
+    """
     body, checksum = content[:-32], content[-32:]
     start = len(_MAGIC) + len(digest)
     if hashlib.sha256(body).digest() != checksum or body[:start] != _MAGIC + digest:

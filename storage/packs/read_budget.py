@@ -92,7 +92,9 @@ class ThreadBudget(ReadBudget):
         self.excerpt_bytes = 0
 
     def extend(self) -> None:
-        """Raises the budget to the larger allowance `LONG_READ`."""
+        """Raises this read's limits on objects, bytes and steps to those of a long read
+        (`LONG_READ`).
+        """
         self.objects_left, self.bytes_left, self.steps_left = LONG_READ
 
     def abandon(self) -> None:
@@ -147,8 +149,8 @@ def spend(steps: float = 1) -> None:
 
 
 def require_long_read() -> None:
-    """Raises TooMuchWork unless the current budget allows a long read. Call it before a step that
-    needs one.
+    """Raises TooMuchWork if the current read has only the small work budget of a short read. Call
+    it before a step that needs one.
     """
     spend(SHORT_READ.steps + 1)
 

@@ -66,7 +66,8 @@ class SharedPack(Counted):
         self.is_suspect = False  # a reader has reported damage
 
     def for_link(self, path: str) -> SharedPack:
-        """Returns this object if `path` links to the same file, or else a new one.
+        """Returns these open files for reuse if the pack at `path` is a hard link to the same file,
+        or else a new `SharedPack`.
 
         An equal digest is not enough. Another copy would inherit this one's damage, which no scrub
         heals once its repository is deleted, and would keep its disk space in use.

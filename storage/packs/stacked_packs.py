@@ -24,4 +24,5 @@ class StackedPacks(PackSet):
         self.packs = (*self._below.packs, *above)
 
     def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
+        """Returns an object's pack and offset, or None; the repository's own packs come first."""
         return self._below.locate(oid) or super().locate(oid)
