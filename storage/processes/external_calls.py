@@ -103,7 +103,9 @@ def waiting_for(subject: str | Path) -> Iterator[None]:
 
 
 def stalled() -> list[str]:
-    """Returns the subjects for which a thread of this process has waited over `STALLED_S`."""
+    """Returns the names of the external resources, such as files or DNS, on which a thread of this
+    process has been blocked for over `STALLED_S` seconds.
+    """
     now = time.monotonic()
     waiting = {subject for subject, began in _waits.copy().values() if now > began + STALLED_S}
     recent = {subject for subject, until in _remembered_until.copy().items() if now < until}
@@ -124,7 +126,8 @@ def call_external[T](subject: str | Path, function: Callable[[], T]) -> asyncio.
 
 
 def read_external[T](path: Path, read: Callable[[], T]) -> T:
-    """Returns the result of `read`, which must be safe to run several times at once. Blocks.
+    """Reads a file outside the data directory by calling `read`, which must be safe to run several
+    times at once. Blocks.
 
     A read of a dead mount may never return, even after another mount has taken its place. So within
     an external call, further attempts start at doubling intervals, and the first to end counts.

@@ -77,7 +77,9 @@ def work_for(work: Work | None) -> contextvars.Token[Work | None]:
 
 
 def forget_work(token: contextvars.Token[Work | None]) -> None:
-    """Undoes `work_for`. Call it in the same task."""
+    """Restores the request id that this task's log lines had before `work_for` returned `token`.
+    Call it in the same task.
+    """
     _work.reset(token)
 
 
@@ -96,7 +98,7 @@ def _priorities() -> dict[int, str]:
 
 
 def stream_id(descriptor: int) -> str:
-    """Returns a descriptor's device and inode, in the form of JOURNAL_STREAM."""
+    """Returns a descriptor's device and inode, in the form of systemd's JOURNAL_STREAM."""
     status = os.fstat(descriptor)
     return f"{status.st_dev}:{status.st_ino}"
 
@@ -284,7 +286,7 @@ def configure_logging(
 
 
 def warning_line(logger: logging.Logger, message: str, **values: object) -> str:
-    """Returns the line that a warning would write. Logging must be configured."""
+    """Formats a warning as a log line, without writing it. Logging must be configured."""
     extra = fields(**values)
     record = logger.makeRecord(logger.name, logging.WARNING, "", 0, message, (), None, extra=extra)
     return f"{logging.getLogger().handlers[0].format(record)}\n"

@@ -140,7 +140,9 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
 
 
 def print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
-    """Prints an uncaught exception with the journal's priority. It fits `sys.excepthook`."""
+    """Prints an uncaught exception to standard error, with a priority prefix if that goes to
+    systemd's journald. It fits `sys.excepthook`.
+    """
     print_error("".join(traceback.format_exception(error)))
 
 
