@@ -37,7 +37,9 @@ class Connectivity:
         self._referred = bytearray()  # by number in the pack
 
     def expect(self, count: int) -> None:
-        """Prepares for a pack of `count` objects."""
+        """Allocates a flag for each of a pushed pack's `count` objects, to record which ones are
+        referred to.
+        """
         self._referred = bytearray(count)
 
     def refer(self, oid: bytes, type_num: int) -> None:
@@ -52,7 +54,9 @@ class Connectivity:
             raise _mismatch(oid, known, type_num)
 
     def arrive(self, oid: bytes, type_num: int) -> None:
-        """Records an object of the pack. Raises CorruptPack if a reference gave it another type."""
+        """Records that the pushed pack contains an object, which satisfies earlier references to
+        it. Raises CorruptPack if a reference gave it another type.
+        """
         expected = self._open.pop(oid, None)
         if expected is None:
             return
@@ -94,8 +98,8 @@ class Connectivity:
         _check_tips(tips, self._existing, self._type_in_pack)
 
     def refused_tips(self, tips: Sequence[Tip]) -> dict[bytes, str]:
-        """Returns the refs among these that can't be set, each with the reason that `check_tips`
-        gives.
+        """Maps each pushed ref that can't be set to the reason: its new object is missing, or is no
+        commit for a branch.
         """
         refused = {}
         for tip in tips:

@@ -47,6 +47,7 @@ class Ingest(Job[Ingested]):
     base_trees: BaseTrees = ()
 
     def run(self, context: JobContext) -> Ingested:
+        """Verifies and indexes a pushed pack, and returns it with the refs that are refused."""
         return self.against(context.repository.open(), context)
 
     def against(self, existing: PackSet, context: JobContext) -> Ingested:
@@ -100,6 +101,7 @@ class IngestSeveral(Job[list[Ingested | None]]):
     jobs: list[Ingest]
 
     def run(self, context: JobContext) -> list[Ingested | None]:
+        """Verifies each small pushed pack separately; None for one that needs a job of its own."""
         inflated = min(context.limits.inflated_bytes_max(0), _SHARED_INFLATED_BYTES_MAX)
         limits = dataclasses.replace(context.limits, push_inflated_bytes_max=inflated)
         existing, context = context.repository.open(), JobContext(context.repository, limits)
