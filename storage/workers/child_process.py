@@ -25,8 +25,9 @@ WorkerProcess = asyncio.subprocess.Process | ForkedProcess
 
 
 async def start_worker() -> WorkerProcess:
-    """Starts a worker from the node's template. Without one that answers, it starts a new Python,
-    so that no job depends on the template."""
+    """Starts a worker by having the node's fork server (the *template*) fork it. Without one that
+    answers, it starts a new Python, so that no job depends on the template.
+    """
     if folder := os.environ.get(FOLDER_VARIABLE):
         try:
             return await ForkedProcess.start(folder)

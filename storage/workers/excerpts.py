@@ -37,10 +37,11 @@ class Excerpt[T](Job[T]):
         raise NotImplementedError
 
     def run(self, context: JobContext) -> T:
+        """Reads one large object in a worker, and returns the small part that the caller needs."""
         return self.of(*context.repository.open().get(self.oid))
 
     def key(self) -> bytes:
-        """Returns what identifies the job's result."""
+        """Returns the key under which the job's result is cached: its class name and arguments."""
         return type(self).__name__.encode() + encode(self)
 
 
@@ -80,6 +81,7 @@ class ObjectStart(Excerpt[tuple[int, bytes]]):
     size: int
 
     def of(self, kind: int, content: bytes) -> tuple[int, bytes]:
+        """Returns an object's type number and the requested number of its first bytes."""
         return kind, content[: self.size]
 
 
@@ -95,7 +97,9 @@ def start_of(objects: PackSet, oid: bytes, size: int) -> tuple[int, bytes]:
 
 
 def whole(objects: PackSet, oid: bytes) -> tuple[int, bytes]:
-    """Like `PackSet.get`, but also reads a small object that is a delta of a large one."""
+    """Returns an object's type number and content; unlike `PackSet.get`, it can also read a small
+    object that is a delta of a large one, through a worker.
+    """
     try:
         return objects.get(oid)
     except ObjectTooLarge:

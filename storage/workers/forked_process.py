@@ -1,4 +1,5 @@
-"""Gets a worker process from the node's template (storage/worker_template.py), and controls it.
+"""Gets a worker process from the node's fork server, the *template* (storage/worker_template.py),
+and controls it.
 
 Each worker has its own connection to the template. The client sends the log level and the worker's
 three pipes. The template answers with the process id, and later with the exit code. If the
@@ -41,7 +42,9 @@ _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class ForkedProcess:
-    """A child of the template, with the interface of `asyncio.subprocess.Process`."""
+    """A worker that the node's fork server has forked, with the interface of
+    `asyncio.subprocess.Process`.
+    """
 
     def __init__(self, template: socket.socket, pid: int, pipes: list[_Streams]) -> None:
         self.pid = pid
@@ -56,7 +59,9 @@ class ForkedProcess:
 
     @classmethod
     async def start(cls, folder: str) -> ForkedProcess:
-        """Has the template in a runtime folder fork a worker. Raises OSError or TimeoutError."""
+        """Asks the node's fork server, whose socket is in `folder`, to fork a worker. Raises
+        OSError or TimeoutError.
+        """
         with contextlib.ExitStack() as on_failure:
             template = on_failure.enter_context(
                 socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)

@@ -30,7 +30,8 @@ def encode(message: object) -> bytes:
 
 
 def encode_in_child(message: object) -> Raw:
-    """Encodes as `encode` does, in a process with a memory limit. Raises MemoryError.
+    """Encodes a message as JSON in a process with a memory limit, such as a worker. Raises
+    MemoryError.
 
     msgspec 0.23 crashes the process if it cannot grow its own buffer, so it gets ours.
     """
@@ -40,8 +41,8 @@ def encode_in_child(message: object) -> Raw:
 
 
 def encode_in_pieces(value: Any) -> Iterator[bytes]:
-    """Yields the output of `encode` in pieces, splitting long lists so that an event loop can run
-    in between.
+    """Encodes a value as JSON in pieces, splitting long lists so that an event loop can run in
+    between.
 
     A thread would not help: the encoder holds the interpreter lock until it is done.
     """

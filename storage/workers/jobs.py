@@ -126,7 +126,7 @@ class Order(Struct):
         return msgspec.structs.replace(self.repository, packs=packs)
 
     def decode_job(self, body: bytes) -> Job[Any]:
-        """Decodes the order's job.
+        """Decodes `body` as a job of the class that this message names.
 
         Raises InvalidArgument for an unknown job, msgspec.DecodeError for a malformed job.
         """

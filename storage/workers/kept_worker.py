@@ -42,7 +42,9 @@ class KeptWorker:
         timeout_s: float,
         on_progress: Callable[[str], None] | None = None,
     ) -> T:
-        """Runs a job like `WorkerPool.run`. Also raises Unavailable if no process can start."""
+        """Runs a job in the reused worker process, which is started if needed, and returns its
+        result as `WorkerPool.run` does. Also raises Unavailable if no process can start.
+        """
         async with self._turn:
             pool = await self._started()
             try:

@@ -101,8 +101,8 @@ def _warn_once(error: str) -> None:
 
 
 def waiting_jobs(folder: Path) -> int:
-    """Returns the number of the node's jobs that wait for a slot. A worker must not call it,
-    because a process loses its locks when it closes the file.
+    """Returns how many of the node's jobs are paused until they may use much memory. A worker must
+    not call it, because a process loses its locks when it closes the file.
     """
     count = 0
     with contextlib.suppress(FileNotFoundError), (folder / _FILE_NAME).open("rb", 0) as file:
@@ -149,7 +149,7 @@ class MemorySlots:
                 resource.setrlimit(resource.RLIMIT_DATA, self._rlimit)
 
     def release(self) -> None:
-        """Frees the slot, if the last job took one."""
+        """Frees this worker's slot for a job that uses much memory, if the last job took one."""
         self._is_large = False
         if self._file >= 0:
             os.close(self._file)

@@ -48,7 +48,9 @@ class QueueOrder:
         self._turns_s: dict[Scope, float] = {}  # when users and callers last got a slot
 
     def reset(self) -> None:
-        """Returns to the order of arrival, because the backlog is over."""
+        """Returns the queue to the order of arrival and forgets the observed client timeouts,
+        because the overload is over.
+        """
         self._timeouts.clear()
         self._turns_s.clear()
 
@@ -83,8 +85,8 @@ class QueueOrder:
             del self._turns_s[oldest]
 
     def patient_after_s(self, scope: Scope, now_s: float) -> float:
-        """Returns how long a request of this scope must have waited before newer ones may no longer
-        overtake it; usually 0.
+        """Returns how many seconds a queued request of this user and caller (`scope`) must have
+        waited before newer ones may no longer overtake it; usually 0.
         """
         if not self._timeouts:
             return 0.0

@@ -40,19 +40,23 @@ def admitted() -> Iterator[None]:
 
 
 def named(user: str, name: str) -> str:
-    """Returns the fair-share key of a named caller within a user's share; without a name, the
-    user's own key.
+    """Returns the key under which slots are counted for one of a user's several callers, told apart
+    by `name`; without a name, the user's own key.
     """
     return f"{user}{_BEFORE_NAME}{name}" if name else user
 
 
 def user_of(caller: str) -> str:
-    """Returns the user part of a fair-share key."""
+    """Returns the user's name from a caller's key, which may also name one of that user's callers
+    (`named`).
+    """
     return caller.partition(_BEFORE_NAME)[0]
 
 
 def has_capacity(count_max: int, holders: Collection[str], caller: str) -> bool:
-    """Returns whether the caller's share allows another slot. `holders` has a name per slot."""
+    """Returns whether `caller` may take another of `count_max` fairly shared slots; `holders` names
+    the holder of each taken slot. `holders` has a name per slot.
+    """
     shares = Shares(count_max)
     for holder, count in collections.Counter(holders).items():
         shares.add(holder, count)
@@ -112,7 +116,7 @@ class Shares(_Tally):
         return True
 
     def give_back(self, caller: str) -> None:
-        """Frees a slot that `take` gave."""
+        """Frees one of the slots that `caller` holds."""
         self.add(caller, -1)
 
 
@@ -270,13 +274,15 @@ class Line[Slot]:
         return chosen if self.held.of(user_of(chosen.caller)) < self._each_max else None
 
     def next(self) -> Waiter[Slot] | None:
-        """Gives a slot to the first waiter; None if no waiter may have one."""
+        """Gives a slot to the queued request whose turn it is, and returns it; None if no waiter
+        may have one.
+        """
         if (chosen := self.first()) is not None:
             self.take(chosen)
         return chosen
 
     def take(self, waiter: Waiter[Slot]) -> None:
-        """Gives the waiter a slot."""
+        """Removes the waiter from the queue, and counts a slot as held by its caller."""
         waiter.started_s = _now_s()
         waiter.behind = self._queues[waiter.caller].ahead_of(waiter)
         if self._overtakes(waiter):
