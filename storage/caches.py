@@ -39,6 +39,7 @@ class BytesCache[K: Hashable, V]:
             self._entries[key] = value, size_bytes + _ENTRY_BYTES
 
     def clear(self) -> None:
+        """Removes all cached values."""
         self._entries.clear()
 
 

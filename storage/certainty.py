@@ -52,6 +52,8 @@ class Certainty[Cause]:
 
     @property
     def unknown_cause(self) -> Cause:
-        """The error of the last attempt with an unknown outcome. Needs `is_certain` to be false."""
+        """The error of a retried request's last attempt whose outcome is unknown. Needs
+        `is_certain` to be false.
+        """
         assert self._unknown_cause is not None, "no attempt had an unknown outcome"
         return self._unknown_cause

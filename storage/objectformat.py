@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Hash(Protocol):
-    """What quorepo uses of a hashlib object."""
+    """The methods of a hashlib hash object that quorepo uses."""
 
     def update(self, data: ReadableBuffer, /) -> None: ...
     def digest(self) -> bytes: ...

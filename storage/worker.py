@@ -71,7 +71,7 @@ _known_packs: PackLists = {}
 
 
 def main(parent: int, log_level: LogLevel) -> int:
-    """Serves until standard input ends; returns the exit code."""
+    """Runs the jobs that arrive on standard input until it ends; returns the exit code."""
     die_with_parent(parent)
     report_bus_errors()
     reduce_gc_frequency()

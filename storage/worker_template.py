@@ -141,7 +141,9 @@ def _listen() -> socket.socket:
 
 
 def main() -> int:
-    """Serves until it is killed. In a worker, it returns that worker's exit code."""
+    """Imports a worker's modules, and then forks a worker for each request until it is killed. In a
+    worker, it returns that worker's exit code.
+    """
     die_with_parent()
     heartbeat.connect_heartbeat()
     os.chdir("/")
