@@ -1,4 +1,6 @@
-"""An entry of the audit, a query for entries, and the order in which all sources give them."""
+"""Defines an audit record, a query for such records, and their sort order across all groups and
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +75,9 @@ class Query(NamedTuple):
         )
 
     def wants_user(self, user: str) -> bool:
-        """Returns whether the filter matches this user. A filter NAME also matches NAME:sub."""
+        """Returns whether the audit query's user filter matches this user. A filter NAME also
+        matches NAME:sub.
+        """
         return self.user in ("", user or ANYONE) or user.startswith(f"{self.user}:")
 
     def wants_repository(self, path: str, repository_id: str) -> bool:
@@ -86,14 +90,18 @@ class Query(NamedTuple):
 
 
 class Scan(NamedTuple):
-    """The audit entries that one source found for a page, and where it stopped."""
+    """The records that one group's history or one set of audit files contributes to a page of the
+    audit, and the sort key at which reading stopped.
+    """
 
     found: list[tuple[Key, Entry]]
     stopped_at: Key | None  # None: the source has no more
 
 
 def scan(steps: Iterable[Step], size: int) -> Scan:
-    """Collects up to `size` matching entries, in a bounded number of steps."""
+    """Collects up to `size` matching audit records from the (key, record or None) pairs in `steps`,
+    and examines only a bounded number of pairs.
+    """
     found = []
     for count, (key, entry) in enumerate(steps, 1):
         if entry is not None:

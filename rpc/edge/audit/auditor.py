@@ -100,7 +100,9 @@ class AuditedRequest(RequestContext):
         RequestContext.authorize_proposal(self, command, request_digest)
 
     def note_read(self) -> None:
-        """Counts the read, once. A request that may last for days calls this at its start."""
+        """Records this request in the audit as a read of each repository that it used, at most
+        once. A request that may last for days calls this at its start.
+        """
         if self.is_read and self._is_read_due:
             self._is_read_due = False
             former = self.former_path  # shows admins who has not updated a remote
@@ -257,7 +259,9 @@ class Auditor:
         )
 
     def bundle_read(self, client: str, path: str) -> None:
-        """Counts the download of a bundle whose signed URL names no user."""
+        """Records in the audit that a git bundle was downloaded through a signed URL, which names
+        no user.
+        """
         path, repository_id = self.resource(path)
         self.trail.public_reads.count(
             Entry(
@@ -266,7 +270,9 @@ class Auditor:
         )
 
     def resource(self, asked: str) -> Resource:
-        """Resolves a client's path to a resource. A text such as `team/../x` names nothing."""
+        """Resolves the path that a client sent to a normalized path and a repository id, for an
+        audit record. A text such as `team/../x` names nothing.
+        """
         path = ""
         with contextlib.suppress(InvalidArgument, Unavailable):
             path = normalize_scope(asked)

@@ -1,4 +1,6 @@
-"""Turns the replicated history into audit entries, each with the path of its time. Blocks."""
+"""Turns the replicated history of changes into audit entries, each with the path that its
+repository had at the time. Blocks.
+"""
 
 from __future__ import annotations
 

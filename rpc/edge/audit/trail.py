@@ -114,8 +114,8 @@ class Trail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Forwards each counted request, with its counter's name, to `forward`; front processes do
-        this because only the edge writes the audit files.
+        """Passes each audit record to `forward`, with the name of its `Tally`, instead of counting
+        it here; fronts do this because only the edge writes the audit files.
         """
         for name, tally in self.tallies.items():
             tally.forward = functools.partial(forward, name)
@@ -131,7 +131,9 @@ class Trail:
         return BackgroundJob("audit", step, _WRITE_INTERVAL_S, is_vital=True, close=self.write)
 
     async def write(self) -> None:
-        """Writes all that was counted so far."""
+        """Writes the audit records that were counted in memory so far to this node's audit
+        files.
+        """
         await shielded(self._write())  # the lock must be held as long as the thread runs
 
     async def _write(self) -> None:
