@@ -136,7 +136,7 @@ class Sender:
         self._tls: ssl.SSLContext | None = None
 
     def close(self) -> None:
-        """Ends the threads."""
+        """Shuts down the HTTP client's thread pool, without waiting for it."""
         self._threads.close(wait=False)
 
     async def ask[AnswerT: Answer](

@@ -53,7 +53,9 @@ class Previews:
         packs: Sequence[PackAddition] = (),
         head: bytes = b"",
     ) -> Preview:
-        """Creates a view of the repository as if the change were applied. The caller closes it."""
+        """Creates a preview: the repository `real` as it would be with these refs, packs and HEAD.
+        The caller closes it.
+        """
         return Preview(self, path, real, object_format, refs, packs, head)
 
 
@@ -108,7 +110,9 @@ class Preview:
         return await shielded(self._making)
 
     def close(self) -> None:
-        """Removes the folder, after all tokens have ended."""
+        """Removes the preview's temporary directory in the background; call it after all of the
+        preview's tokens have ended.
+        """
         if self._making is not None:
             self._previews.tasks.spawn(self._remove(self._making), "remove preview")
 
@@ -226,7 +230,9 @@ class PreviewReader:
         return Identity(self._actor, "read", limits=(limit,), is_replicated=True, revalidator=self)
 
     async def renewed(self, path: str = "") -> Identity:
-        """Returns `now()`, because this identity needs no refresh."""
+        """Returns the identity that may read only the preview, which never needs to be
+        authenticated again.
+        """
         return self.now()
 
     async def view(self, path: str) -> RepositoryView:

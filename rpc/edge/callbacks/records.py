@@ -49,8 +49,8 @@ class Callback:
         )
 
     def path(self, repository: str) -> str:
-        """Returns the callback's scope as a path: its folder, or else the given path of the
-        `repository` that it covers.
+        """Returns the path on which the callback is set: its folder, or, if it is set on a single
+        repository, the path passed as `repository`.
         """
         return self.scope if self.scope.endswith("/") else repository
 

@@ -49,8 +49,8 @@ class Callbacks:
         self._git = git
 
     async def refusal_by(self, callbacks: Sequence[Callback], pending: PendingRefChange) -> str:
-        """Asks all callbacks concurrently, and closes the preview. Returns the first refusal's
-        text, or "" if all approve.
+        """Asks all callbacks concurrently to approve a pending ref change, and then closes the
+        change's preview. Returns the first refusal's text, or "" if all approve.
 
         Raises:
             Unavailable: no callback said no, and a callback could not tell.
@@ -95,7 +95,9 @@ class Callbacks:
         repository: str,
         payload: Mapping[str, object],
     ) -> str:
-        """Asks one callback. Returns its refusal's text; empty if it agrees. Raises Unavailable."""
+        """Asks one callback to approve a push or a rename. Returns its refusal's text; empty if it
+        agrees. Raises Unavailable.
+        """
         request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
         payload = {**payload, "user": origin.actor, "request_id": request_id}
         try:
@@ -118,7 +120,9 @@ class Callbacks:
 
 
 async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
-    """Awaits all verdicts at once; returns the first refusal, else raises the first error."""
+    """Awaits the callbacks' answers concurrently, and returns the first refusal's text; without a
+    refusal it raises the first error, or returns "" if all approve.
+    """
     results = await asyncio.gather(*verdicts, return_exceptions=True)
     for result in results:
         if result and isinstance(result, str):
