@@ -37,9 +37,9 @@ class ProposalBatches:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def can_batch(self, command: log_pb2.Command, size_bytes: int) -> bool:
-        """Returns whether a command may be batched with others: it is a small transaction that
-        waits for nothing but the log. A command with separate packs may wait for them, and would
-        delay the other answers.
+        """Returns whether a command may be proposed in a batch with others: it is a small
+        transaction whose packs, if any, are inside its log entry. A command with separate packs may
+        wait for them, and would delay the other answers.
         """
         return (
             command.WhichOneof("kind") == "transaction"

@@ -334,7 +334,8 @@ class CoreClient:
         return tuple(response.replicas)
 
     async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
-        """Copies small LFS files, or what has arrived of a large file; see core.proto.
+        """Copies LFS files to a majority of the nodes: whole small files, or the part of a large
+        file that has been uploaded so far; see core.proto.
 
         Raises:
             Unavailable, StorageFull: harmless, nothing refers to the files yet.

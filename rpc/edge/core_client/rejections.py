@@ -147,8 +147,8 @@ def reuse_refusal(kept: log_pb2.Result, actor: str, request_digest: bytes) -> Re
 
 
 def check_answer_to(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2.Result:
-    """Like `check_result`, but also refuses a stored result that belongs to a different request
-    with the same id.
+    """Returns the result of applying `command`, or raises the error for its rejection; it also
+    refuses a stored result that belongs to a different request with the same request id.
 
     Apply returns that result and changes nothing, so this check needs no level. In a shared
     entry's result, a rejection replaces the member's result.
