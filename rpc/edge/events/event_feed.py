@@ -55,7 +55,9 @@ class EventFeed:
 
     @contextlib.contextmanager
     def watching(self, stream: EventStream) -> Iterator[Watcher]:
-        """Registers a watcher. The feed runs while it has any."""
+        """Registers an event stream as a watcher for the duration of a `with` block. The feed runs
+        while it has any.
+        """
         self._topics.put(watcher := Watcher(stream), ())
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), context=node_context())
@@ -70,8 +72,8 @@ class EventFeed:
                 self.shared_reads.invalidate()  # frees its memory
 
     def subscribe(self, watcher: Watcher) -> None:
-        """Subscribes a watcher to its topics, so that later changes wake it. It must then read to
-        the end of the history.
+        """Subscribes a watcher to its topics (repository ids, paths or grant holders), so that
+        later changes that match one wake it. The watcher must then read to the end of the history.
         """
         self._topics.put(watcher, topics := watcher.stream.topics())
         if PUBLIC in topics:
@@ -80,15 +82,17 @@ class EventFeed:
         watcher.due.clear()
 
     def check_topics(self, watcher: Watcher) -> None:
-        """Wakes a watcher to read again from its own cursor if a change of its permissions has
-        changed its subscription topics.
+        """Wakes a watcher, so that it reads again from its own cursor, if its permissions have
+        changed which repositories it must subscribe to.
         """
         if watcher.stream.topics() != self._topics.keys_of[watcher]:
             watcher.quiet_until = None
             watcher.due.set()
 
     async def wait(self, watcher: Watcher, deadline: float) -> bool:
-        """Waits until the watcher has to read (True), or until a time of the loop's clock."""
+        """Waits until the watcher may have new events to read (True), or until `deadline` on the
+        event loop's clock (False).
+        """
         watcher.is_reading = False
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):

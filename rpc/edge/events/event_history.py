@@ -62,7 +62,8 @@ def creates(row: TransactionRow, storage: Connection) -> bool:
 def imported_refs(
     rename: PathChange, storage: Connection
 ) -> tuple[list[tuple[bytes, bytes]], bytes]:
-    """Returns the refs that an import or a restore had written when it got its final path.
+    """Returns the refs that an imported or restored repository had when `rename` moved it from its
+    temporary path to its final one.
 
     The result also has the id of the last request that wrote at the temporary path.
     """

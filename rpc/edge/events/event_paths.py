@@ -52,7 +52,8 @@ class Paths(NamedTuple):
 def current_location(
     change: TransactionRow | PathChange, storage: Connection, directory: Connection
 ) -> CurrentLocation:
-    """Looks up where a change's repository is now, and from when its events are shown.
+    """Looks up the current path and deletion state of a change's repository, and the revision from
+    which watchers see its events.
 
     Reads the directory first, which a repository enters first and leaves last.
     """
@@ -79,8 +80,9 @@ def current_location(
 def topics_of(
     keys: set[str], storage: Connection, directory: Connection, *, with_readers: bool
 ) -> set[str]:
-    """Returns the subscription topics (ids, paths, parent folders and optionally readers) of
-    changed repositories, at their present and former paths.
+    """Returns the subscription keys (*topics*) whose watchers must wake when the repositories with
+    the ids `keys` change: their ids, present and former paths, parent folders and, optionally,
+    grant holders.
     """
     paths = set[str]()
     for key in keys:
@@ -112,8 +114,8 @@ class EventPaths:
         self._visible_repositories = visible_repositories
 
     def topics(self, identity: Identity) -> set[str]:
-        """Returns the topics to subscribe to: every event that the caller may see has at least one
-        of them.
+        """Returns the subscription keys (*topics*: repository ids, paths or grant holders) for a
+        user's watch; every event that the user may see has at least one of them.
         """
         for limit in reversed(identity.limits):
             parts = limit.parts or (limit,)
@@ -127,7 +129,9 @@ class EventPaths:
     def shown(
         self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation
     ) -> Paths | None:
-        """Returns the paths that the caller may see; None if it may not see the event at all."""
+        """Returns those repository paths of an event that the user may see; None if the user may
+        not see the event at all.
+        """
 
         def named(path: str, log_index: int = 0) -> str:
             """Returns `path` if the caller may know that the repository had it at the directory's

@@ -123,7 +123,9 @@ class EventStream:
         self.has_more = False
 
     async def begin(self) -> None:
-        """Sets the stream to the start that the request names. Raises as `start_of`."""
+        """Sets the stream's cursor to the starting point that its Watch request asks for. Raises as
+        `start_of`.
+        """
 
         def start(storage: Connection, directory: Connection) -> Position:
             states = {GROUP_DIRECTORY: directory, GROUP_STORAGE: storage}
@@ -139,15 +141,18 @@ class EventStream:
         return Position(self.cursor, self.directory_index, self._time_ms)
 
     def skip_to(self, position: Position) -> None:
-        """Moves forward without reading. No event of this stream may lie in between."""
+        """Advances the stream's cursor to `position` without reading events. No event of this
+        stream may lie in between.
+        """
         if position.cursor.transactions >= self.cursor.transactions:
             self._time_ms = position.time_ms
         self.cursor = later(self.cursor, position.cursor)
         self.directory_index = max(self.directory_index, position.directory_index)
 
     def topics(self) -> set[str]:
-        """Returns the topics to subscribe to: every event of this stream has at least
-        one of them."""
+        """Returns the stream's subscription keys (*topics*: repository ids, paths or grant
+        holders); every event of the stream has at least one of them.
+        """
         return {self._only} if self._only else self._event_paths.topics(self._who())
 
     def progress(self) -> event_pb2.WatchResponse:
@@ -158,7 +163,9 @@ class EventStream:
         return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
 
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
-        """Yields the next events after `cursor`. Raises CursorOutOfRange, Unavailable."""
+        """Yields the next page of events, and advances the stream's cursor past them. Raises
+        CursorOutOfRange, Unavailable.
+        """
         mark = self.cursor.transactions
         key = "page", self._only, self.cursor
         page = await self._shared(key, self._read_page, lambda page: len(page.changes))
@@ -177,8 +184,9 @@ class EventStream:
         self._advance(GROUP_STORAGE, max(mark.log_index, page.reached))
 
     async def skim(self, with_paths: Callable[[], bool], *, with_readers: bool) -> set[str]:
-        """Advances past the next page of events, and returns only their subscription topics; these
-        are just repository ids unless `with_paths()`.
+        """Advances past the next page of events, and returns only the keys that select which
+        watchers to wake: the changed repositories' ids and, if `with_paths()`, their paths and
+        folders.
         """
         page = await self._read_page(with_paths)
         self._note_read(page)

@@ -32,7 +32,8 @@ class _Version:
 
 
 class SharedReads:
-    """A cache of the watchers' reads, which lasts until the next change. Lives in one event loop.
+    """A cache of the database reads of event watchers, which lasts until the state next changes.
+    Lives in one event loop.
 
     Unlike `SharedCalls` it shares no failure, because a read runs under one watcher's deadline.
     """
