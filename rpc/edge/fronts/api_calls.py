@@ -56,7 +56,9 @@ class CallSpreader:
         self._numbers = itertools.count()
 
     def handlers(self) -> dict[str, Any]:
-        """Returns gRPC's handlers by path."""
+        """Returns the gRPC handlers that forward read-only calls to the fronts, by full method
+        name.
+        """
         return {
             path: self._handler(method)
             for path, method in front_methods().items()

@@ -24,7 +24,9 @@ class ChannelSender:
         self._link, self._channel, self._unconfirmed = link, channel, 0
 
     async def send(self, data: Bytes) -> None:
-        """Sends bytes. Raises ConnectionError or LinkClosed."""
+        """Sends bytes of a relayed SSH channel to the other process, and waits if the flow-control
+        window is full. Raises ConnectionError or LinkClosed.
+        """
         self._unconfirmed += max(len(data), _PIECE_BYTES_MIN)
         if self._unconfirmed <= _WINDOW_BYTES:
             self._link.notify(ChannelData(self._channel, bytes(data)))

@@ -31,7 +31,9 @@ from quorepo.storage.workers.job_frames import decode, encode
 
 @dataclasses.dataclass(eq=False, repr=False)
 class EdgeCalls:
-    """The edge's handlers for one front. What the front holds is released when it ends."""
+    """Handles, in the edge, one front's calls for node-wide resources, such as workers and slots.
+    What the front holds is released when it ends.
+    """
 
     link: Link
     builds: EdgeBuilds

@@ -61,7 +61,9 @@ class Handover:
         return self.channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
 
     def pending(self, kind: int) -> int:
-        """Returns how many connections have not finished their handshake or login."""
+        """Returns how many of the connections of one `kind` (HTTP or SSH) that were passed to the
+        front have not finished their TLS handshake or SSH login.
+        """
         return self._sent[kind] - self.counters[kind]
 
     def load(self) -> int:

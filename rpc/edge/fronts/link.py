@@ -41,7 +41,9 @@ _decode_call = msgpack.Decoder(tuple[str, str, Raw]).decode
 
 
 class Message[T](Struct, array_like=True):
-    """The base class of calls. The fields are the arguments, and the parameter is the result."""
+    """The base class of the remote procedure calls between the edge and a front. The fields are the
+    arguments, and `T` is the result's type.
+    """
 
 
 class Call(Phases):
@@ -56,8 +58,8 @@ class Call(Phases):
         self._link.send("tell", self._number, text.encode(errors="backslashreplace"))
 
     async def hold(self, result: object = None) -> None:
-        """Sends the result of a `Link.holding` call, and then waits until the caller's `with` block
-        ends.
+        """Sends the result of a call that has acquired a resource, such as a slot, and then waits
+        until the calling process releases it by leaving `Link.holding`.
 
         It is cancelled instead if the caller's client has left, which a queue needs to know.
         """
@@ -69,11 +71,15 @@ class Call(Phases):
             del self._link.holds[self._number]
 
     def enter(self, name: str, now: float) -> None:
-        """Tells the caller that the call has entered the timing phase `name`."""
+        """Tells the calling process that the phase `name` has begun, for its breakdown of the
+        request's duration.
+        """
         self._link.send("enter", self._number, name)
 
     def leave(self, name: str, now: float) -> None:
-        """Tells the caller that the call has left the timing phase `name`."""
+        """Tells the calling process that the phase `name` has ended, for its breakdown of the
+        request's duration.
+        """
         self._link.send("leave", self._number, name)
 
 
@@ -114,7 +120,9 @@ class Link:
         self.holds: dict[int, asyncio.Event] = {}  # the served calls that are in `Call.hold`
 
     async def call[T](self, message: Message[T], notify: Notify | None = None) -> T:
-        """Returns a call's result. Raises its error, or Unavailable if the other process ends."""
+        """Sends a call to the other process (the edge or a front), and returns its result. Raises
+        its error, or Unavailable if the other process ends.
+        """
         number = next(self._numbers)
         try:
             return await self._call(number, message, notify)
@@ -148,7 +156,10 @@ class Link:
                 waiter.result.set_exception(LinkClosed())
 
     def send(self, kind: _Kind, number: int, value: object = None) -> None:
-        """Sends a frame. Callers wait for their results, which bounds the buffer."""
+        """Writes one frame, such as a call, a result or a cancellation, for the call `number` to
+        the socket between the edge and a front. Callers wait for their results, which bounds the
+        buffer.
+        """
         frame = msgpack.encode((kind, number, value), enc_hook=os.fsencode)
         if (number > 0 or kind == "call") and not self._writer.is_closing():
             self._writer.write(len(frame).to_bytes(_SIZE_BYTES) + frame)

@@ -43,14 +43,16 @@ class RunJob(Message[bytes]):
 
 
 class RemoveFiles(Message[None]):
-    """Deletes a cancelled job's files. The job may have finished before the cancel arrived."""
+    """Asks the edge to delete the output files of a cancelled worker job. The job may have finished
+    before the cancel arrived.
+    """
 
     files: list[Path]
 
 
 class ClaimPack(Message[tuple[str, CachedPack | None]]):
-    """Acquires a `Claim` on a fetch response in the edge's pack cache; later calls refer to it by
-    the number `claim`.
+    """Asks the edge to pin one entry of its cache of fetch responses, so that it is not dropped;
+    later calls refer to the pin by the number `claim`.
     """
 
     claim: int
@@ -60,8 +62,8 @@ class ClaimPack(Message[tuple[str, CachedPack | None]]):
 
 
 class BuildClaimed(Message[CachedPack | None]):
-    """Builds the fetch response for a claim on the pack cache. Without `job` it only joins a build,
-    or else returns None.
+    """Asks the edge to build the fetch response for a cache entry that the front has pinned with
+    `ClaimPack`. Without `job` it only joins a build, or else returns None.
     """
 
     claim: int
@@ -70,7 +72,9 @@ class BuildClaimed(Message[CachedPack | None]):
 
 
 class UseClaim(Message[bytes | None]):
-    """Calls a method of a claim on the pack cache, or returns the trailing checksum of its pack."""
+    """Asks the edge to act on a cached fetch response that the front has pinned: to call a method
+    of the pin (`Claim`), or to return the trailing checksum of the response's pack.
+    """
 
     claim: int
     method: Literal["check_capacity", "narrow", "drop", "trailer"]
@@ -90,13 +94,15 @@ class TakeReadSlot(Message[None]):
 
 
 class CheckKey(Message[str]):
-    """Returns the user of an SSH key that only a login callback may know."""
+    """Asks the edge which user owns an SSH public key that the front does not know, but a login
+    callback may.
+    """
 
     key: bytes
 
 
 class RunCommand(Message[int]):
-    """Serves an SSH command, and returns its exit status."""
+    """Asks the edge to serve an SSH command that a front relays; the result is its exit status."""
 
     channel: int
     session: Session
@@ -118,7 +124,7 @@ class Records(Message[None]):
 
 
 class CallPart(Struct, array_like=True):
-    """The next messages of a gRPC call's answer."""
+    """A batch of a gRPC call's response messages, which a front returns to the edge."""
 
     headers: list[tuple[str, str]] = []
     messages: list[bytes] = []
@@ -128,7 +134,9 @@ class CallPart(Struct, array_like=True):
 
 
 class RunCall(Message[CallPart | None]):
-    """Begins a gRPC read. Returns None if only the edge can authenticate its caller."""
+    """Asks a front to begin a read-only gRPC call that the edge has received. Returns None if only
+    the edge can authenticate its caller.
+    """
 
     number: int
     path: str
@@ -139,20 +147,22 @@ class RunCall(Message[CallPart | None]):
 
 
 class ContinueCall(Message[CallPart]):
-    """Returns the next part of a stream. The edge asks once it has sent the part before."""
+    """Asks a front for the next messages of a streaming gRPC response. The edge asks once it has
+    sent the part before.
+    """
 
     number: int
 
 
 class DropCall(Message[None]):
-    """Cancels a stream."""
+    """Tells a front to cancel a streaming gRPC call that the edge has forwarded to it."""
 
     number: int
 
 
 class Report(Message[None]):
-    """Tells a front the node's role, and makes it send the audit and usage records that it has
-    buffered.
+    """Tells a front the node's status, such as whether it is a learner, and makes it send the audit
+    and usage records that it has buffered.
     """
 
     is_learner: bool
@@ -166,11 +176,15 @@ class GetMetrics(Message[list[Figure]]):
 
 
 class GetReaders(Message[bytes]):
-    """Returns a serialized PackReaders."""
+    """Asks a front which revisions its running requests still read; the result is a serialized
+    PackReaders.
+    """
 
 
 class GetActivity(Message[bytes]):
-    """Returns a serialized GetActivityResponse."""
+    """Asks a front for its running requests and its busiest repositories and users; the result is a
+    serialized GetActivityResponse.
+    """
 
 
 class CancelRequest(Message[bytes]):
@@ -183,8 +197,8 @@ class CancelRequest(Message[bytes]):
 
 
 class ReleasePacks(Message[bool]):
-    """Closes removed packs, and releases the lease that keeps a repository from being evicted.
-    Returns False if that is in use.
+    """Asks a front to close removed pack files, and to stop protecting a repository from eviction.
+    Returns False if the repository is in use.
     """
 
     group: int
@@ -198,6 +212,6 @@ class UseCredentials(Message[None]):
 
 
 class Stop(Message[None]):
-    """Performs one step of the graceful shutdown."""
+    """Tells a front to perform one step of the node's graceful shutdown."""
 
     step: StopStep

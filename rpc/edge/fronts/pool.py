@@ -78,7 +78,9 @@ class JoinedFront:
             self.calls -= 1
 
     def note_silence(self) -> None:
-        """Counts a missed report, and stops using a front that misses too many."""
+        """Counts a periodic poll that the front has not answered, and stops using a front that
+        misses too many.
+        """
         self.missed_reports += 1
         if self.is_up and self.missed_reports >= _DOWN_AFTER:
             self.is_up = False
@@ -126,7 +128,9 @@ class Fronts:
         handlers: Callable[[Link], Handlers],
         http: Callable[[], asyncio.Protocol],
     ) -> AsyncIterator[None]:
-        """Serves the fronts during the block, and first waits a while for them to start."""
+        """Accepts the front processes' connections and serves their calls during a `with` block,
+        after waiting a limited time for all of them to start.
+        """
         loop, self._config_text = asyncio.get_running_loop(), config_text
         self._relay_path = str(runtime_dir / RELAY_SOCKET)
         relay = await loop.create_unix_server(
@@ -184,7 +188,9 @@ class Fronts:
         return sum(front.handover.pending(SSH) for front in self._up())
 
     def jobs(self) -> list[BackgroundJob]:
-        """Returns the job that collects the fronts' records, if the node has fronts."""
+        """Returns the background job that polls the fronts for their audit and usage records, if
+        the node has fronts.
+        """
 
         async def step() -> None:
             self._check_relay()
@@ -197,8 +203,8 @@ class Fronts:
         return [BackgroundJob("fronts", step, _REPORT_INTERVAL_S)] if self.count else []
 
     async def collect_records(self) -> None:
-        """Sends the fronts the node's role, and waits for the audit records that they have
-        buffered.
+        """Sends the fronts the node's status, such as whether it is a learner, and waits for the
+        audit records that they have buffered.
         """
         await self._ask(self._report())
 
@@ -234,9 +240,7 @@ class Fronts:
         return None
 
     async def release_packs(self, group: int, repository_id: str) -> bool:
-        """Makes all fronts release the lease that keeps a repository from being evicted. Returns
-        whether all did.
-        """
+        """Makes all fronts stop protecting a repository from eviction. Returns whether all did."""
         answers = await self._ask(messages.ReleasePacks(group, repository_id), _ACTION_S)
         return all(answers.get(front) for front in self._fronts)
 

@@ -75,9 +75,13 @@ class RelayedConnection(asyncio.Protocol):
         self._http, self._received = http, b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keeps the transport of a front's new connection, until the client's details arrive."""
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
+        """Buffers the first line, which describes the client, and then hands the connection and the
+        remaining bytes to the edge's HTTP server.
+        """
         self._received, is_whole, rest = (self._received + data).partition(b"\n")
         if is_whole:
             peer, protocol = msgspec.json.decode(self._received, type=Peer), self._http()
@@ -87,7 +91,7 @@ class RelayedConnection(asyncio.Protocol):
 
 
 class Relay:
-    """Relays a front's requests."""
+    """Forwards to the edge the HTTP requests that a front cannot serve itself."""
 
     def __init__(self, runtime_dir: Path, metrics: EdgeMetrics) -> None:
         self._metrics = metrics

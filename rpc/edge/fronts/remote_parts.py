@@ -80,7 +80,9 @@ class RemoteBuilds:
 
     @contextlib.asynccontextmanager
     async def claim(self, key: bytes, seen: bytes, packs: Sequence[bytes]) -> AsyncIterator[_Claim]:
-        """Holds a claim on a fetch response in the edge's pack cache during a `with` block."""
+        """Pins the entry `key` of the edge's cache of fetch responses during a `with` block, so
+        that it is not dropped.
+        """
         asked = messages.ClaimPack(next(_claims), key, seen, tuple(packs))
         async with self.link.holding(asked) as (source, cached):
             yield _Claim(self.link, asked.claim, source, cached)
@@ -161,15 +163,17 @@ class RemoteLogins:
     link: Link
 
     async def identify(self, credential: Credential, path: str) -> Identity:
-        """Authenticates an SSH key that only a login callback may know, and returns an identity
-        without rights. Raises as `Guests`.
+        """Asks the edge to authenticate an unknown SSH key through the login callbacks, and returns
+        the user's identity without any rights. Raises as `Guests`.
         """
         if credential.key is None or path:  # with a path, the key comes from a transfer token
             raise NeedsEdge
         return await _Guest(self.link, base64.b64decode(credential.key.split()[-1])).renewed()
 
     async def refuse(self, *_arguments: object) -> None:
-        """Raises NeedsEdge."""
+        """Raises NeedsEdge in place of authenticating a caller at a token issuer or a forge, which
+        only the edge does.
+        """
         raise NeedsEdge
 
 
@@ -207,8 +211,8 @@ class _Guest:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class NoSources:
-    """A front's implementation of `Sources`, for ordinary repositories, which never fetch from an
-    upstream server on demand.
+    """A front's stub for updating a mirror from its upstream server before a read; fronts serve
+    only ordinary repositories, which need no such update.
     """
 
     directory: Directory
@@ -247,11 +251,15 @@ class NoSources:
         return False
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
-        """Does nothing, but raises NeedsEdge as `cache` does."""
+        """Fetches nothing, but raises NeedsEdge if the repository may have to fetch from an
+        upstream server.
+        """
         await self.cache(path)
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """Returns the ref listing unchanged."""
+        """Returns an `ls-refs` response unchanged, because only a mirrored folder has outdated refs
+        to remove from it.
+        """
         return listing
 
     def warning(self, path: str) -> str:

@@ -60,7 +60,9 @@ def front_methods() -> dict[str, Method]:
 
 
 async def knows_caller(logins: Logins, authorization: str | None) -> bool:
-    """Returns whether a front accepts a credential. The edge may know one that it does not."""
+    """Returns whether a front can verify an `Authorization` header by itself. The edge may know one
+    that it does not.
+    """
     try:
         return (await logins.by_header(authorization)).proof is not None
     except QuorepoError:
@@ -69,7 +71,7 @@ async def knows_caller(logins: Logins, authorization: str | None) -> bool:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class HttpRouting:
-    """Routes a front's HTTP requests."""
+    """Decides for each HTTP request whether the front serves it or relays it to the edge."""
 
     cookies: Cookies
     handover: Handover
@@ -80,7 +82,9 @@ class HttpRouting:
     tokens: TransferTokens
 
     def install(self, application: web.Application, reads: list[web.RouteDef]) -> None:
-        """Makes an application serve `reads` where it can, and relay all else."""
+        """Sets up a front's aiohttp application to serve the routes in `reads` where it can, and to
+        relay all other requests to the edge.
+        """
 
         async def leave_to_edge(_request: web.Request) -> None:
             """Sends no `100 Continue`."""
@@ -140,7 +144,7 @@ class HttpRouting:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class SshRouting:
-    """Routes a front's SSH commands."""
+    """Decides for each SSH command whether the front serves it or relays it to the edge."""
 
     commands: SshCommands
     handover: Handover

@@ -25,7 +25,9 @@ READS_GRACE_S = 10.0
 
 @dataclasses.dataclass(eq=False, repr=False)
 class FrontServers:
-    """Takes connections from the edge, and tells it how many have finished their handshake."""
+    """A front's HTTP and SSH servers, which take accepted connections from the edge and tell it how
+    many have finished their handshake.
+    """
 
     handover: Handover
     http: web.AppRunner
