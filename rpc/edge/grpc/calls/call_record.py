@@ -1,4 +1,5 @@
-"""Describes a call of the public API for the record of changes (`rpc/edge/request/record.py`).
+"""Copies the details of an API call into the log record of a write request
+(`rpc/edge/request/record.py`).
 
 Owns the fields of requests and answers that the record shows.
 """

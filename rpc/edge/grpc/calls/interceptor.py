@@ -104,7 +104,9 @@ class HttpBody(abc.ABC):
 
     @abc.abstractmethod
     async def first(self) -> Any:
-        """Peeks at the first message. It must be small, because nobody has logged in yet."""
+        """Returns the first request message of an API call over HTTP, without consuming it. It must
+        be small, because nobody has logged in yet.
+        """
 
     def __aiter__(self) -> Self:
         return self
@@ -205,8 +207,8 @@ class Methods(grpc.GenericRpcHandler):
         return self._handlers[path]
 
     def note_message(self, data: bytes) -> None:
-        """Marks the running stream as a download until it ends, if this message is large; a
-        shutdown delays its GOAWAY for downloads.
+        """Marks the running response stream as a download if its message `data` is large, so that a
+        shutdown delays its HTTP/2 GOAWAY until the stream ends.
 
         After a GOAWAY, gRPC closes the socket with the last call, and a slow client loses the rest.
         """

@@ -16,7 +16,9 @@ _BY_PATH = tuple(f"{verb}RepositoryRequest" for verb in ("Expire", "Optimize", "
 
 
 class MessageDigests:
-    """The request digest of one call, which grows with each message."""
+    """A running hash of one API call's request messages, which tells a retry from a different
+    request with the same request id.
+    """
 
     def __init__(self, action: str, *, is_stream: bool) -> None:
         self._action = action.encode()

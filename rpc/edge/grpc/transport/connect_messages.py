@@ -72,7 +72,9 @@ class Codec(HttpBody):
         self.hint = self.mistake = ""
 
     def document(self, message: Message) -> dict[str, Any]:
-        """Returns a message in the client's form of JSON."""
+        """Converts a protobuf message to a dict in the JSON variant that the client chose:
+        protobuf's canonical one, or quorepo's own.
+        """
         return (api_json.to_document if self._is_text else json_format.MessageToDict)(message)
 
     async def encoded(self, kind: Any, answer: bytes) -> bytes:
@@ -85,7 +87,9 @@ class Codec(HttpBody):
         return await self._converted(len(answer), as_json) if self._is_json else answer
 
     async def first(self) -> Any:
-        """Peeks at the first message. Returns None if the body is empty."""
+        """Returns the first request message of an API call over HTTP, without consuming it. Returns
+        None if the body is empty.
+        """
         self._bytes_max = _ANONYMOUS_BYTES_MAX
         try:
             async with asyncio.timeout(_ANONYMOUS_TIMEOUT_S):

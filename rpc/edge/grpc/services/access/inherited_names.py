@@ -21,7 +21,8 @@ _INHERIT_LEVEL = 17  # of `AddUserRequest.inherit`
 async def inherited_by(
     name: str, directory: Directory, integrations: Integrations, states: States
 ) -> list[str]:
-    """Returns the warnings for an admin of `/` who has added a user, or a member to a group.
+    """Returns a warning for each existing grant, rule or lock that a new user or group member gets
+    through `name`, for the admin of `/` who has added it.
 
     A failure becomes a warning, since an error would lose the new user's token.
     """

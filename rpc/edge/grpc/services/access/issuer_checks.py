@@ -18,7 +18,9 @@ _SCOPES = "openid profile email offline_access"
 
 
 def checked_issuer(request: access_pb2.AddIssuerRequest) -> access_pb2.Issuer:
-    """Validates an issuer and fills in defaults, but discovers no keys. Raises InvalidArgument."""
+    """Validates the token issuer in a request and fills in defaults, without downloading its public
+    keys. Raises InvalidArgument.
+    """
     given = request.issuer
     if given.bindings:
         raise InvalidArgument("bindings are set one by one, with SetBinding")
@@ -133,8 +135,8 @@ def omitted_setting_warnings(
 
 
 def narrowed_paths(issuer: access_pb2.Issuer, old: access_pb2.Issuer) -> list[str]:
-    """Returns the paths on which a replaced issuer loses permissions; all its old paths if it loses
-    an operation.
+    """Returns the paths on which an issuer's tokens lose permissions when `issuer` replaces its
+    `old` settings; all its old paths if it loses an operation.
     """
     if set(old.operations).difference(issuer.operations):
         return list(old.below)

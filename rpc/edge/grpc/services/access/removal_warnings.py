@@ -1,4 +1,6 @@
-"""Warns of the access that remains after a removal, and of what it leaves without an owner."""
+"""Warns an admin who removes someone's access of the access that remains, and of the paths, refs
+and LFS locks that are left without anybody to manage them.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ class RemovalWarnings:
     states: States
 
     async def prepare(self, loss: Loss) -> None:
-        """Records the groups and grants that the change may delete."""
+        """Stores in `loss`, before access is removed, the groups and grants that the removal may
+        delete, so that the warnings can be computed afterwards.
+        """
         directory, subject, within = self.directory, loss.subject, loss.within
         loss.is_by_admin = administers(directory, caller(), within)
         loss.roles = {path: set() for path in loss.paths}
@@ -68,7 +72,9 @@ class RemovalWarnings:
             loss.names.update(dict(await directory.many_rows(access.groups, "", -1)))
 
     async def after(self, loss: Loss) -> list[str]:
-        """Returns the warnings for a committed change. Says so if they are incomplete."""
+        """Returns the warnings for a committed removal of access, such as refs that nobody may push
+        any more, or access that remains. Says so if they are incomplete.
+        """
         checks = [self._closed_refs(loss)]
         if loss.what != "pushers":
             checks.append(self._orphaned_locks(loss))

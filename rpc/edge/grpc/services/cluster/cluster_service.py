@@ -301,7 +301,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CutHistory(
         self, request: cluster_pb2.CutHistoryRequest, context: Context
     ) -> cluster_pb2.CutHistoryResponse:
-        """Deletes the history before a time; continues when the client goes away."""
+        """Deletes the records of changes to refs, paths and access before a given time; continues
+        when the client disconnects.
+        """
         await self._guard.authorize("admin")
         wanted_ms = request.before.seconds * 1000 + request.before.nanos // 1_000_000
         if not 0 < wanted_ms < 2**63:

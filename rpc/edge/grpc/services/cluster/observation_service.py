@@ -1,5 +1,7 @@
-"""ObservationService of quorepo.v1. The node that is asked passes a call on to the nodes that it
-concerns, which answer for themselves alone."""
+"""ObservationService of quorepo.v1: lists and cancels running requests, and profiles nodes. The
+node that is asked passes a call on to the nodes that it concerns, which answer for themselves
+alone.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,9 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
     async def GetActivity(
         self, request: pb.GetActivityRequest, context: Context
     ) -> pb.GetActivityResponse:
-        """Returns the activity of all nodes, and for a node that does not answer, the reason."""
+        """Returns the running requests and the busiest repositories and users of all nodes, and for
+        a node that does not answer, the reason.
+        """
         await self._guard.authorize("admin")
         if was_forwarded(context):
             return await self._activity.of_node()

@@ -82,14 +82,18 @@ class StreamReply:
         """Does nothing: gRPC messages carry their own lengths."""
 
     async def write(self, data: Bytes) -> bool:
-        """Queues a copy; waits while the client is slow. A client that is gone cancels the work."""
+        """Queues a copy of `data` for the gRPC response stream, and waits while the client is slow.
+        A client that is gone cancels the work.
+        """
         for piece in _split(data):
             await self._buffer_slots.acquire()
             self._pieces.put_nowait(piece)
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """Writes the last bytes as `write` does, because a separate message ends the call."""
+        """Queues the last bytes of the response like any others, because a separate message ends
+        the gRPC call.
+        """
         await self.write(data)
 
     def close_after(self) -> None:
@@ -100,12 +104,16 @@ class StreamReply:
         self.aborted = True
 
     def end(self) -> None:
-        """Ends the answer; `pieces` stops once it has yielded the rest."""
+        """Marks the end of the response, so that its iterator stops after the bytes that are still
+        queued.
+        """
         self._pieces.put_nowait(None)
 
     @property
     def sha256(self) -> bytes:
-        """The digest of all pieces that were taken."""
+        """The SHA-256 digest of the response bytes that were taken from the queue for sending so
+        far.
+        """
         return self._digest.digest()
 
     async def pieces(self) -> AsyncIterator[bytes]:

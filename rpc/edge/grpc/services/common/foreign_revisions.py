@@ -1,5 +1,5 @@
-"""Opens a revision of a second repository, such as a fork, which a request names in its field
-`foreign`.
+"""Lets an API call on one repository use a commit of another, such as a fork, which the request
+names in its field `foreign`.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ def _start(destination: Any) -> list[bytes]:
 
 
 def page_fields(request: Any) -> tuple[str, ...]:
-    """Returns the extra page token field that pins the revision of a second repository, if the
-    request names one.
+    """Returns the extra field names that a page token must have: `foreign` if the request names a
+    commit in another repository, such as a fork; else none.
     """
     return ("foreign",) if request.HasField("foreign") else ()
 
 
 def page_start(view: RepositoryView) -> dict[str, Any]:
-    """Returns the initial fields of a page token: offset 0, and the id of the second repository's
-    revision, if any.
+    """Returns the initial fields of a page token: offset 0 and, if `view` includes a commit of
+    another repository, such as a fork, that commit's id.
     """
     return {"offset": 0} | ({"foreign": view.foreign.oid.hex()} if view.foreign else {})
 
@@ -69,7 +69,8 @@ class ForeignRevisions:
         request: Any,
         token: Mapping[str, Any] | None = None,
     ) -> RepositoryView:
-        """Adds the request's revision of another repository, if it names one, to the view.
+        """Returns `view` extended with the commit of another repository, such as a fork, that
+        `request.foreign` names; unchanged if it names none.
 
         An undecided repository is shown in the source's object format.
 

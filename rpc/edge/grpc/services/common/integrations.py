@@ -44,7 +44,9 @@ class Found(NamedTuple):
 
     @property
     def resource(self) -> Resource:
-        """The resource that decides who may manage it; `/` for a deleted repository."""
+        """The repository or folder whose admins may manage this integration; `/` for a deleted
+        repository.
+        """
         scope = self.row.scope
         return Resource(scope) if scope.endswith("/") else Resource(self.path or "/", scope)
 
@@ -113,7 +115,9 @@ class Integrations:
         return [(path, row) for path, row in rows if path]
 
     async def around(self, resource: Resource, kinds: Sequence[Kind]) -> list[Found]:
-        """Returns the integrations on a resource, above it and below it."""
+        """Returns the integrations that are set on a repository or folder, on its parent folders,
+        or on anything below it.
+        """
 
         def read(state: Connection) -> Iterator[Found]:
             for kind in kinds:
@@ -160,8 +164,8 @@ class Integrations:
         )
 
     def stopped(self, found: Sequence[Found], banned: Resource | None = None) -> list[str]:
-        """Returns a warning for each integration that has stopped, or that stops for the resource
-        `banned`.
+        """Returns a warning for each integration in `found` that has stopped working, or that a ban
+        stops for the repository or folder `banned`.
         """
         warnings = []
         for one in found:

@@ -92,7 +92,8 @@ def encoded_page(key: PageKey, value: dict[str, Any], view: RepositoryView) -> s
 def decoded_page(
     key: PageKey, token: str, strings: Sequence[str] = (), numbers: Sequence[str] = ()
 ) -> dict[str, Any] | None:
-    """Decodes a page token, and checks its hex `strings` and its `numbers`; None on the first page.
+    """Decodes a page token, and checks that the fields named in `strings` are hex and those in
+    `numbers` are non-negative integers; None on the first page.
 
     Raises:
         InvalidArgument: not such a token.

@@ -142,7 +142,7 @@ class Views:
         self, context: Context, consistency: common_pb2.Consistency, key: bytes
     ) -> str:
         """Ensures the requested consistency for one page of a listing that spans repositories, and
-        returns the row after which the page begins. `key` is the page token's key, made by
+        returns the sort key after which the page begins. `key` is the page token's key, made by
         `spanning_key`.
         """
         after, _, seen = key.partition(_SEEN)
@@ -155,7 +155,8 @@ class Views:
         return after.decode("utf-8", "replace")
 
     async def spanning_key(self, after: str) -> bytes:
-        """Returns a page token's key: the last row's key, and this node's applied indexes.
+        """Returns the content of the next page token for a listing that spans repositories: the
+        last listed row's sort key, `after`, and this node's applied log indexes.
 
         A node that reads it as a plain key continues right after that row.
         """

@@ -152,7 +152,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def ListTree(
         self, request: commit_pb2.ListTreeRequest, context: Context
     ) -> commit_pb2.ListTreeResponse:
-        """Returns a page of entries. The token names the tree, because the branch may move."""
+        """Returns a page of the entries of a git tree, like `git ls-tree`. The token names the
+        tree, because the branch may move.
+        """
         await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = f"{request.recursive}{request.with_folders}{request.with_last_commit}"
@@ -228,7 +230,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def ListCommits(
         self, request: commit_pb2.ListCommitsRequest, context: Context
     ) -> commit_pb2.ListCommitsResponse:
-        """Returns a page of the log. The token holds the commits that the log began with."""
+        """Returns a page of commits, like `git log`. The token holds the commits that the log began
+        with.
+        """
         await self._guard.authorize("read", request.repository)
 
         paths = self._log_paths(request)
@@ -297,7 +301,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: Context
     ) -> commit_pb2.CountCommitsResponse:
-        """Returns how many commits a log has."""
+        """Counts the commits that match the request, like `git rev-list --count`."""
         await self._guard.authorize("read", request.repository)
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
@@ -397,7 +401,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def Blame(
         self, request: commit_pb2.BlameRequest, context: Context
     ) -> AsyncIterator[commit_pb2.BlameResponse]:
-        """Streams hunks. Each commit is sent once, with its first hunk."""
+        """Streams a file's blame: ranges of lines (hunks), each with the commit that last changed
+        it. Each commit is sent once, with its first hunk.
+        """
         await self._guard.authorize("read", request.repository)
         api = self._api
         path = objects.normal_path(request.path)
@@ -471,7 +477,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def CheckObjectsExist(
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
     ) -> commit_pb2.CheckObjectsExistResponse:
-        """Resolves each name. A name that matches no object is not an error."""
+        """Reports for each git revision or object id in the request whether it names an object. A
+        name that matches no object is not an error.
+        """
         await self._guard.authorize("read", request.repository)
         at_most = self._api.batch_objects_max
         if len(request.revisions) > at_most:
@@ -511,7 +519,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def ListFiles(
         self, request: commit_pb2.ListFilesRequest, context: Context
     ) -> commit_pb2.ListFilesResponse:
-        """Returns a page of paths."""
+        """Returns a page of the paths of all files below a folder of a commit."""
         await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         key = PageKey("files", request.repository, request.commit, folder)
@@ -550,7 +558,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def SearchContent(
         self, request: commit_pb2.SearchContentRequest, context: Context
     ) -> commit_pb2.SearchContentResponse:
-        """Searches in a worker, because a pattern can take very long."""
+        """Searches the files of a commit, like `git grep`. It runs in a worker, because a pattern
+        can take very long.
+        """
         await self._guard.authorize("read", request.repository)
         api = self._api
         paths = normal_paths(api, request.paths)

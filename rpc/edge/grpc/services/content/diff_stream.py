@@ -21,7 +21,9 @@ _FILE_BYTES = 180  # at most, of a changed file's message without its paths and 
 async def diff_messages(
     parts: AsyncIterator[Part], header: _Response.Header, grouped: bool
 ) -> AsyncIterator[_Response]:
-    """Converts a diff's parts to messages. The header waits for the first part."""
+    """Converts a diff's changed files, patch bytes and totals to the messages of the Diff stream.
+    The header waits for the first part.
+    """
     stream = _Grouped(header) if grouped else _OneByOne(header)
     digest = hashlib.sha256()
     async for part in parts:

@@ -65,7 +65,8 @@ class CommitStream:
         return header
 
     def content(self, object_format: ObjectFormat) -> AsyncIterator[bytes]:
-        """Returns an iterator over the content of all actions, or of the patch.
+        """Returns an iterator over the bytes that a CommitFiles call streams: the new contents of
+        all its files, or its patch.
 
         Raises:
             InvalidArgument: an action is invalid, or the stream is out of order or truncated.
@@ -149,7 +150,8 @@ class CommitStream:
     def operation(
         self, parents: list[bytes], spool: Upload, author: bytes, committer: bytes, message: bytes
     ) -> CommitFiles | ApplyPatch:
-        """Builds the commit or patch operation from the finished stream.
+        """Builds the operation that commits the streamed file changes or applies the streamed
+        patch, once their bytes are in `spool`.
 
         Raises InvalidArgument if a commit of files has no author.
         """

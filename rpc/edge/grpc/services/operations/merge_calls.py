@@ -85,7 +85,9 @@ class MergeCalls:
         self._api = api
 
     async def merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
-        """Makes one commit, fast-forwards the branch, or finds it up to date."""
+        """Merges a commit into a branch: makes one commit, fast-forwards the branch, or finds it up
+        to date.
+        """
         branch = self._steps.destination(request, takes_resolutions=True)
         mode = _MODES.get(request.mode)
         if mode is None:
@@ -188,7 +190,7 @@ class MergeCalls:
         )
 
     async def rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
-        """Moves the branch to the replayed commits."""
+        """Replays a branch's commits on a new base, and moves the branch to the result."""
         branch = self._steps.destination(request)
         committer = self._steps.person(request.committer, "committer")
 

@@ -240,7 +240,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     async def DeleteTag(
         self, request: PB.DeleteTagRequest, context: Context
     ) -> PB.DeleteTagResponse:
-        """Deletes the ref. A tag object stays until a prune."""
+        """Deletes a tag's ref. A tag object stays until a prune."""
         tag = ref_name(request.tag, _TAGS, self._limits)
 
         async def build(view: RepositoryView) -> Built:
@@ -253,7 +253,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 
     @_counted
     async def FetchRef(self, request: PB.FetchRefRequest, context: Context) -> PB.FetchRefResponse:
-        """Copies what a revision of another repository needs, and moves the ref."""
+        """Copies a commit or tag, with its history, from another repository in the cluster, and
+        points a ref of this repository to it.
+        """
         prefix = b"refs/" if request.name.startswith(b"refs/") else b"refs/heads/"
         ref = ref_name(request.name, prefix, self._limits, is_new=True)
         request.foreign.SetInParent()  # so that an absent one is refused like an empty one

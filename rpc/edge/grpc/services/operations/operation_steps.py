@@ -180,7 +180,9 @@ class OperationSteps:
         return branch_name(name, self._limits, is_new=is_new)
 
     def destination(self, request: Any, *, takes_resolutions: bool = False) -> bytes:
-        """Returns the ref that gets the result of a request with `branch` and `destination`."""
+        """Returns the full name of the ref that an operation, such as a merge, updates: the
+        request's `destination.ref` if it has one, else its `branch`.
+        """
         if not request.HasField("destination"):
             return self.branch(request.branch)
         if request.branch:
@@ -221,8 +223,8 @@ class OperationSteps:
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation, keeps: bytes | None = None
     ) -> Made:
-        """Runs an operation to create its objects, and stores the LFS files that they point to.
-        Raises MergeConflicted.
+        """Creates the git objects of a server-side operation, such as a commit or a merge, and
+        stores the LFS files that they point to. Raises MergeConflicted.
         """
         if view.foreign:
             await self._disk.await_space()

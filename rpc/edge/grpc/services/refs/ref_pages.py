@@ -60,7 +60,9 @@ def matching_rows(rows: Iterator[_Row], tips: set[bytes] | None, target: bytes) 
 
 
 def refs_message(rows: Iterable[_Row]) -> ref_pb2.ListRefsResponse:
-    """Builds the refs inside one message, which is faster than copying them into it."""
+    """Builds a ListRefsResponse from (name, id, peeled id) rows. It creates the refs inside the
+    message, which is faster than copying them into it.
+    """
     message = ref_pb2.ListRefsResponse()
     for name, oid, peeled in rows:
         message.refs.add(name=name, oid=oid.hex(), peeled_oid=peeled.hex() if peeled else None)
@@ -80,8 +82,8 @@ def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"
 def page_by_name(
     view: RepositoryView, request: ref_pb2.ListRefsRequest, after: bytes, size: int
 ) -> Page:
-    """Builds a page of refs sorted by name from cached protobuf encodings of whole blocks, so that
-    Python does no work per ref.
+    """Builds a page of refs sorted by name by joining cached protobuf encodings of runs of
+    consecutive refs, so that Python does no work per ref.
     """
     table = view.refs_view().table.page(request.prefix, after, size + 1, request.descending)
     encoded = b"".join(map(_encoded_refs, table.blocks))
@@ -118,8 +120,8 @@ def next_refs_by_date(
     descending: bool,
     count: int,
 ) -> tuple[list[tuple[bytes, _Row]], bytes]:
-    """Returns the next `count` refs after `after` in a listing by date, and the `revisions` to
-    store in the next page's token.
+    """Returns the next `count` refs after the sort key `after` in a listing by date, and the
+    encoded repository revisions with which the next page detects refs that changed meanwhile.
 
     Refs that did not change since the first page come first, because their order is stable.
     Changed refs follow by name, because earlier pages may have skipped them. So the list omits no

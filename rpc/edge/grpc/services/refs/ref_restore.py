@@ -86,7 +86,9 @@ class RefRestores:
         self._limits = limits
 
     async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
-        """Serves RestoreRefs: plans and commits the changes, or repeats a retry's first answer."""
+        """Resets refs to their values at an earlier moment in one transaction; a retry gets the
+        first attempt's answer.
+        """
         await self._guard.authorize("write", request.repository)
         origin = self._origins.of(request)
         names = self._names(request)

@@ -136,7 +136,8 @@ class FolderMoves:
     async def move(
         self, request: RenameRepositoryRequest, origin: Origin
     ) -> RenameRepositoryResponse:
-        """Moves a folder, continues its move, or checks it for a dry run.
+        """Moves a folder with its repositories and settings to a new path, or resumes an
+        interrupted move; a dry run only checks it.
 
         An error says whether the move has begun.
         """

@@ -1,5 +1,5 @@
 """Checks how moving a folder would weaken protection or remove access, and refuses the moves that
-no option allows.
+cannot be forced, such as that of a mirrored folder.
 
 The folder's own settings go along. So protection and access can change only with the parents that
 it leaves and enters. Changes nothing.
@@ -45,7 +45,9 @@ from quorepo.v1.rule_pb2 import Rule
 
 @dataclasses.dataclass
 class Review:
-    """The effects of moving a folder, as messages: weakened protection, losses, and other notes."""
+    """The effects of moving a folder, as messages: weakened protection, lost access or
+    integrations, and other notes.
+    """
 
     weaker: list[str] = dataclasses.field(default_factory=list)  # needs `allow_weaker`
     losses: list[str] = dataclasses.field(default_factory=list)  # needs `allow_losses`
@@ -61,7 +63,8 @@ class FolderReviews:
     owners: Owners
 
     async def review(self, identity: Identity, folders: Folders, old: list[Setting]) -> Review:
-        """Reviews a move by an admin of both folders. `old` has the source's settings.
+        """Returns how moving a folder would change protection and access, for an admin of both its
+        old and its new path. `old` has the settings at the old path.
 
         Raises: PermissionDenied, or Rejected for a mirrored folder.
         """

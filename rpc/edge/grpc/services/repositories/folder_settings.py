@@ -39,7 +39,9 @@ _SPANS_MAX = 20  # a webhook loses the events that it has not read within so man
 
 
 class Setting(NamedTuple):
-    """A grant or a policy on a folder. A grant's name is its subject, and its record its role."""
+    """A grant, rule, callback, webhook or mirror that is set on a folder. A grant's name is its
+    subject, and its record its role.
+    """
 
     kind: str
     scope: str
@@ -48,12 +50,14 @@ class Setting(NamedTuple):
 
     @property
     def row(self) -> PolicyRow:
-        """The setting as a row of `policies`."""
+        """The setting as a row of the directory's `policies` table, which holds rules and
+        integrations.
+        """
         return PolicyRow(self.scope, self.name, self.record)
 
     @property
     def grant(self) -> GrantRow:
-        """The setting as a row of `grants`."""
+        """The setting as a row of the directory's `grants` table."""
         return GrantRow(self.name, self.scope, self.record.decode())
 
     def __str__(self) -> str:
@@ -67,7 +71,9 @@ class Setting(NamedTuple):
 
 
 def settings_in(directory: Connection, folder: str) -> list[Setting]:
-    """Returns the grants and policies on a folder and its subfolders."""
+    """Returns the grants, rules, callbacks, webhooks and mirrors that are set on a folder and its
+    subfolders.
+    """
     found = [
         Setting(kind, *row)
         for kind in (RULE, CALLBACK, WEBHOOK, MIRROR)
@@ -88,32 +94,33 @@ def bindings_into(directory: Connection, folder: str) -> list[PolicyRow]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Folders:
-    """The two folders of a move. Neither contains the other."""
+    """The old path (`source`) and the new path (`target`) of a folder that is being moved. Neither
+    contains the other.
+    """
 
     source: str
     target: str
 
     def moved(self, path: str) -> str:
-        """Returns where a path will be; one outside the source stays."""
+        """Returns what a path becomes when the folder is moved; a path outside the folder is
+        unchanged.
+        """
         return self.target + path[len(self.source) :] if path.startswith(self.source) else path
 
     @property
     def left(self) -> tuple[str, ...]:
-        """The ancestor folders that the move leaves: those of the source that are not also the
-        target's.
-        """
+        """The parent folders that contain the moved folder's old path, but not its new one."""
         new = Resource(self.target).scopes
         return tuple(scope for scope in Resource(self.source).scopes[1:] if scope not in new)
 
     @property
     def entered(self) -> tuple[str, ...]:
-        """The ancestor folders that the move enters: those of the target that are not also the
-        source's.
-        """
+        """The parent folders that contain the moved folder's new path, but not its old one."""
         return Folders(self.target, self.source).left
 
     def missing(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
-        """Returns the changes that copy the rules, callbacks and grants that the target lacks.
+        """Returns the access changes that copy a moving folder's rules, callbacks and grants
+        (`old`) to its new path, except those already there (`new`).
 
         Restrictions come first. A limit that was set from a former parent gets `set_from`.
         """
@@ -122,21 +129,25 @@ class Folders:
         return [_storing(one) for one in sorted(copies, key=_rank) if one[:3] not in present]
 
     def differences(self, old: list[Setting], new: list[Setting]) -> list[Setting]:
-        """Returns the rules, callbacks and grants that have no equal in the other folder."""
+        """Returns the rules, callbacks and grants that differ between a moving folder's old path
+        (`old`) and its new path (`new`).
+        """
         copies = {_effect(self._copy(one)): one for one in _copied(old)}
         present = {_effect(one): one for one in _copied(new)}
         return sorted((copies | present)[key] for key in copies.keys() ^ present.keys())
 
     def removals(self, old: list[Setting], new: list[Setting]) -> list[ChangeAccess]:
-        """Returns the changes that remove the source's settings that were already copied to the
-        target. Restrictions come last.
+        """Returns the access changes that remove those settings at a moved folder's old path
+        (`old`) that already have a copy at its new path (`new`). Restrictions come last.
         """
         present = {_effect(one) for one in _copied(new)}
         copied = [one for one in _copied(old) if _effect(self._copy(one)) in present]
         return [_removing(one) for one in sorted(copied, key=_rank, reverse=True)]
 
     def moved_webhooks(self, old: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
-        """Yields the changes that move the webhooks. Each then gets the events of both folders."""
+        """Yields the access changes that move a folder's webhooks to its new path. Each then gets
+        the events of both folders.
+        """
         for one in (one for one in old if one.kind == WEBHOOK):
             stored, scope = StoredWebhook.FromString(one.record), self.moved(one.scope)
             if not stored.spans:
@@ -150,8 +161,8 @@ class Folders:
             yield change
 
     def ended_webhook_scopes(self, new: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
-        """Yields the changes that end the moved webhooks' subscription to the source folder at
-        `cursor`.
+        """Yields the access changes that stop a moved folder's webhooks from getting the events of
+        its old path after the event position `cursor`.
         """
         for one in (one for one in new if one.kind == WEBHOOK):
             stored = StoredWebhook.FromString(one.record)
@@ -162,7 +173,9 @@ class Folders:
                 yield _replacing(one, stored.SerializeToString())
 
     def rebound(self, bindings: list[PolicyRow], *, keeps_old: bool) -> Iterator[ChangeAccess]:
-        """Yields the changes that update token issuers' bindings to the moved paths."""
+        """Yields the access changes that put a moved folder's new paths into `bindings`, the
+        settings that grant rights to issuers' tokens; with `keeps_old`, the old paths stay too.
+        """
         for row in bindings:
             binding = Binding.FromString(row.record)
             old = list(binding.repositories)
@@ -172,8 +185,8 @@ class Folders:
                 yield _replacing(Setting(BINDING, *row), binding.SerializeToString())
 
     def updated_rules(self, rules: Iterable[PolicyRow]) -> Iterator[ChangeAccess]:
-        """Yields the changes that update the rules of single repositories that mention the source
-        folder.
+        """Yields the access changes that replace a moved folder's old path with its new one,
+        wherever the rules of single repositories mention it.
         """
         for row in rules:
             rule = self._moved_rule(row.record)

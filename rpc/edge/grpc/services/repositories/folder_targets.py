@@ -25,14 +25,17 @@ _OWN_GRANTS_MAX = 100
 
 @dataclasses.dataclass
 class FolderTargets:
-    """Checks the new paths that end with a slash."""
+    """Refuses an existing folder, such as `team/`, as the new path of a renamed, forked or imported
+    repository.
+    """
 
     directory: Directory
     guard: Guard
     visible_repositories: VisibleRepositories
 
     async def check(self, identity: Identity, target: str, source: str = "") -> None:
-        """Raises InvalidArgument if `target` is a folder in which the caller sees something.
+        """Raises InvalidArgument if a repository's new path, `target`, ends with a slash and names
+        a folder that the caller can see is in use.
 
         `source` is the path that the repository comes from; the error suggests its last part.
         """

@@ -1,4 +1,5 @@
-"""Warns of the rules, integrations and bindings that a repository loses or gets with its path.
+"""Warns of the rules, integrations and rights of issuers' tokens (*bindings*) that a repository
+loses or gains when it gets or gives up a path.
 
 They are named only to those who may list them: the admins of their paths.
 """
@@ -33,7 +34,10 @@ class PathWarnings:
     integrations: Integrations
 
     def before_deletion(self, resource: Resource) -> list[str]:
-        """Returns a deletion's warnings. Afterwards the caller may no longer be an admin."""
+        """Returns the warnings for a repository that is about to be deleted: its integrations stop,
+        and issuers' tokens keep their rights on its path. Afterwards the caller may no longer be an
+        admin.
+        """
         own = self.own_integrations(resource)
         warnings = [f"{_named(one)} stops with the deletion" for one in own]
         for name in self._bindings(resource, [resource.path]):
@@ -41,12 +45,12 @@ class PathWarnings:
         return _bounded(warnings)
 
     def own_integrations(self, resource: Resource) -> list[Found]:
-        """Returns the repository's integrations, for `after`."""
+        """Returns the integrations that are set on the repository itself, not on its folders."""
         return self.integrations.on(resource.scopes[:1])
 
     def after(self, now: Resource, old_path: str = "", own: list[Found] | None = None) -> list[str]:
-        """Returns the warnings for a repository that was just created at its path, or renamed to
-        it.
+        """Returns warnings about the rules, integrations and token rights that a repository has
+        gained or lost by being created at, or renamed to, the path `now`.
 
         `own` has its integrations from before a rename, which may end the caller's role.
         """
@@ -67,13 +71,15 @@ class PathWarnings:
             return [f"could not check the rules, integrations and bindings ({error.message})"]
 
     def of_rename(self, old: Resource, new: Resource) -> list[str]:
-        """Returns the warnings that follow from a rename's two paths, before or after it."""
+        """Returns warnings about the rules, integrations and rights that differ between a
+        repository's `old` and `new` path; it works before or after the rename.
+        """
         lost = self._creator_left(old, new) + _bounded(self._rules_left(old, new))
         return lost + _bounded(self._moved(old, new))
 
     def after_fork(self, source: Resource, fork: Resource) -> list[str]:
-        """Returns a warning for each token issuer's binding that grants access to a new fork, but
-        not to its source.
+        """Returns a warning for each setting (*binding*) that gives an issuer's tokens access to a
+        new fork, but not to its source.
         """
         try:
             return _bounded(self._arrivals(source, fork))

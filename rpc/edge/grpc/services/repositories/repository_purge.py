@@ -114,7 +114,9 @@ class RepositoryPurges:
         raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
 
     async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
-        """Describes a repository, and a page of the others that keep copies of its objects."""
+        """Builds the response to a purge: the repository's id and path, and a page of the related
+        repositories, such as forks, that keep copies of its objects.
+        """
         forks = await self._reads.states.in_group(
             group, lambda state: sharing_repositories(state, row.repository_id)
         )

@@ -122,7 +122,9 @@ class QueryCalls:
     async def GetRepositorySize(
         self, request: repository_pb2.GetRepositorySizeRequest, context: Context
     ) -> repository_pb2.GetRepositorySizeResponse:
-        """Measures what one replica stores."""
+        """Returns the size and number of a repository's packs and LFS files, counted for one
+        replica, and its numbers of objects and refs.
+        """
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
 
@@ -149,7 +151,9 @@ class QueryCalls:
     async def GetRepositoryChecksum(
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
     ) -> repository_pb2.GetRepositoryChecksumResponse:
-        """Returns the repository's current checksum, which apply maintains."""
+        """Returns a digest of the repository's refs, which is equal on all replicas at one
+        revision.
+        """
         await self._guard.authorize("read", normalize_path(request.path))
         view = await self._views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(

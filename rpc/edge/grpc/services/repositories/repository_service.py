@@ -11,7 +11,8 @@ from quorepo.v1 import repository_pb2, repository_pb2_grpc
 
 
 class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
-    """Serves each call with the method of the same name, which exactly one of `parts` must have.
+    """The gRPC service for whole repositories, which delegates each call to the one object, among
+    those given to its constructor, that has a method of that name.
 
     With `reads_only`, as in a front, the calls that change something answer UNIMPLEMENTED.
     """
