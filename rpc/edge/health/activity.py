@@ -42,7 +42,7 @@ class FrontActivity(Protocol):
     """
 
     async def activity(self) -> list[pb.GetActivityResponse]:
-        """Returns each front's report."""
+        """Returns each front's running requests, and its busiest repositories and users."""
 
     async def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
         """Cancels a request at the front that has it."""
@@ -77,7 +77,9 @@ class ProcessActivity:
         )
 
     def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
-        """Ends a request, if that is certain to leave no change. Returns None if it is unknown."""
+        """Cancels a running request of this process for an admin, but only if it is certain that
+        the request then changes nothing. Returns None if it is unknown.
+        """
         running = self._running()
         ctx = next((each for each in running if self._id(each) == request_id), None)
         if ctx is None:
@@ -188,7 +190,9 @@ class Activity:
         return [node for node in nodes if node.name != self._node.name]
 
     async def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse:
-        """Ends a request of this node, if that is certain to leave no change. Raises NotFound."""
+        """Cancels a running request of this node for an admin, but only if it is certain that the
+        request then changes nothing. Raises NotFound.
+        """
         answer = self.own.cancel(request_id, admin) or await self._fronts.cancel(request_id, admin)
         if answer is None:
             raise NotFound(

@@ -76,7 +76,7 @@ class Assessment:
     next_failure: str
 
     def document(self) -> dict[str, Any]:
-        """Returns the document that `-o json` prints."""
+        """Returns the cluster's health as the dict that the command line prints with `-o json`."""
         return {
             "verdict": self.verdict,
             "served": [dataclasses.asdict(service) for service in self.services],
@@ -86,7 +86,9 @@ class Assessment:
 
     @property
     def meaning(self) -> str:
-        """What the verdict means."""
+        """A short explanation, for operators, of the cluster's overall health verdict, such as
+        `degraded`.
+        """
         headlines = [problem.headline for problem in self.problems if problem.headline]
         if self.verdict == "degraded" and headlines:
             return min(headlines).text

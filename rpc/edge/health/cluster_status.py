@@ -80,14 +80,16 @@ class ClusterStatus:
         self._restored_voters = restored_voters(node.data_dir)
 
     def troubled_mirror_paths(self) -> list[str]:
-        """Returns the paths of troubled mirrors.
+        """Returns the paths of the mirrors that fail, have a warning or are suspended.
 
         They are for their admins, so `take` omits them.
         """
         return list(dict.fromkeys(self._mirror_runner.troubled_paths))
 
     def stuck_webhooks(self) -> list[str]:
-        """Names the stuck webhooks. `take` does not, as the cluster page is for all readers."""
+        """Names the webhooks whose deliveries are stuck and need an admin. `take` does not, as the
+        cluster page is for all readers.
+        """
         return self._node_reports.stuck_webhooks()
 
     async def take(

@@ -1,4 +1,4 @@
-"""The health problems of broken links. Must not count votes."""
+"""The health problems of broken network links between nodes. Must not count votes."""
 
 from __future__ import annotations
 

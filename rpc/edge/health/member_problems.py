@@ -43,7 +43,9 @@ _WHAT_A_CACHE_KEEPS = (
 
 
 def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields the problems that the answering node is in no group, or that versions differ."""
+    """Yields a health problem if the node that reported `status` is in no Raft group, and if the
+    members run different releases.
+    """
     asked = status.answered_by
     refused = any(node.name == asked and node.problem for node in status.nodes)
     if not status.groups and not refused:
@@ -126,7 +128,9 @@ def too_old_members(status: cluster_pb2.GetStatusResponse) -> Problem | None:
 
 
 def too_old_advice(nodes: Sequence[tuple[str, str]]) -> tuple[str, str]:
-    """Returns what is wrong with these nodes, each a name and a version, and the next step."""
+    """Returns a health problem's description and advice for nodes, given as (name, version), whose
+    release is too old to replicate with this one.
+    """
     listed = ", ".join(f"{name} ({version})" for name, version in nodes)
     names = ", ".join(name for name, _ in nodes)
     return (
@@ -263,7 +267,7 @@ def node_problems(
 
 
 def name_advice(node: str) -> str:
-    """Returns the next step for an advertised name that does not resolve."""
+    """Returns the advice for an operator when a node's advertised host name does not resolve."""
     return (
         f"check DNS; or on {node}, set advertise.host to a name or address that nodes and clients "
         "can reach, and restart it"

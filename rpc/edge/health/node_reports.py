@@ -96,7 +96,9 @@ class NodeReports:
         return BackgroundJob("overdue jobs", step, _OVERDUE_INTERVAL_S)
 
     def add_signing_key(self, expires_s: float) -> None:
-        """Reports the key of git.signing_key_file with the certificates, if it ever expires."""
+        """Adds the expiry time of the commit signing key (git.signing_key_file), if it has one, to
+        the certificates in this node's health report.
+        """
         if expires_s < math.inf:
             report = core_pb2.CoreCertificate(use="signing", expires_s=int(expires_s))
             self.certificates.append(lambda: report)
@@ -108,7 +110,8 @@ class NodeReports:
         self._ssh_algorithms_digest = value_digest([sorted(set(names)) for names in algorithms])
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:
-        """Sends this edge's report to the core if it has changed, or as a sign of life.
+        """Sends the edge's health report (users, settings, certificates and jobs) to the core if it
+        has changed, or as a heartbeat.
 
         Raises Unavailable.
         """
@@ -123,8 +126,8 @@ class NodeReports:
     def add_reports(
         self, nodes: Iterable[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
     ) -> None:
-        """Adds each node's report to its status, replacing the secret digest of its users file with
-        a small number.
+        """Adds to each node's status what that node reports about its users, settings, certificates
+        and jobs. The secret digest of its users file is replaced with a small number.
         """
         reports = {view.node: view.access for view in status.views if view.access.users_digest}
         reports[self._node.name] = self._own_report()
@@ -160,7 +163,9 @@ class NodeReports:
         own.stopped_callbacks = self._owners.stopped_callbacks
 
     def stuck_webhooks(self) -> list[str]:
-        """Lists the stuck webhooks. It names paths and owners, so it is only for admins of `/`."""
+        """Lists the webhooks whose deliveries are stuck and need an admin. It names paths and
+        owners, so it is only for admins of `/`.
+        """
         return self._dispatch.stuck
 
     async def nodes_with_file_user(self, user: str) -> list[str]:

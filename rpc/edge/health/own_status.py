@@ -76,7 +76,9 @@ class OwnStatus:
         return status
 
     def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
-        """Returns this node's status for the API, without the caller's `maintenance_runs`."""
+        """Builds this node's status message for the API. It omits `maintenance_runs`, which depends
+        on the caller.
+        """
         config, behind_ms = self._config, self._stale_reads.behind_ms
         return cluster_pb2.NodeStatus(
             name=config.node.name,

@@ -1,4 +1,4 @@
-"""The result type of the health checks, and which nodes they cover."""
+"""Defines `Problem`, the result of the health checks, and which nodes count as members for them."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class Problem:
 
     @property
     def stops_service(self) -> bool:
-        """Whether it makes the cluster `unavailable`."""
+        """Whether this problem makes the cluster's overall health `unavailable`."""
         may_stop = isinstance(self.kind, Kind) and self.kind.properties.stops_service
         return may_stop and self.severity == "critical"
 
     @property
     def headline(self) -> Headline | None:
-        """The summary that the verdict `degraded` shows for this problem; None if everything is
-        still served.
+        """The one-line summary to show if this problem makes the cluster's health `degraded`; None
+        if everything is still served.
         """
         return self.kind.properties.headline if isinstance(self.kind, Kind) else None
 

@@ -17,7 +17,9 @@ FULL_DISKS_GUIDE = '"All disks are full" in docs/disk-space.md'
 
 
 def free_space(nodes: Sequence[str]) -> str:
-    """Returns the step for full disks that needs no majority."""
+    """Returns the advice to enlarge or clean up these nodes' full disks, which works without a
+    majority.
+    """
     return f"enlarge the data disk of {', '.join(nodes)}, or free up space on it"
 
 

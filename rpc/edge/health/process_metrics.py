@@ -32,7 +32,7 @@ _MAIN_MODULES = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Process:
-    """The CPU time, memory and open files of one process at one moment (proc(5))."""
+    """A sample of one process's CPU time, memory and open files (proc(5))."""
 
     cpu_s: float
     ended_children_cpu_s: float
@@ -76,7 +76,9 @@ class ProcessMetrics(Collector):
             return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        """Implements Collector."""
+        """Yields the Prometheus metrics of the CPU time, memory, open files and start time of this
+        node's processes.
+        """
         named, workers = self._measure()
         cpu = CounterMetricFamily(
             "process_cpu_seconds", "CPU time, of the user and the system.", labels=["process"]
@@ -140,7 +142,9 @@ class ProcessMetrics(Collector):
 
 
 def node_pids() -> dict[str, list[int]]:
-    """Maps each part of this node to the id of its process, followed by those of its workers."""
+    """Maps the name of each of this node's main processes, such as `edge`, to its PID, followed by
+    the PIDs of its workers.
+    """
     supervisor = os.getppid()
     pids = {"edge": [os.getpid(), *descendants(os.getpid())]}
     for pid in children(supervisor):

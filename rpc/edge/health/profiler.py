@@ -1,4 +1,4 @@
-"""Takes a profile of all processes of this node: wakes their samplers, and joins the reports.
+"""Profiles all processes of this node: starts the stack sampler in each, and merges their reports.
 
 storage/processes/sampler.py describes the other side.
 """

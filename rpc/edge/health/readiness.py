@@ -100,9 +100,9 @@ class Readiness:
         return self._caught_up and not self.is_check_stale()
 
     def job(self) -> BackgroundJob:
-        """Returns the job that retries a read while the node is behind or reads are failing, so
-        that health agrees with /readyz even if nobody requests that. It does not affect gRPC's
-        health check.
+        """Returns the background job that retries a read while the node is behind or reads are
+        failing, so that the health report stays current even if nobody requests /readyz. It does
+        not affect gRPC's health check.
         """
 
         async def step() -> None:
@@ -151,7 +151,9 @@ class Readiness:
         await self._shed(wanted=True)
 
     def is_check_stale(self) -> bool:
-        """Returns whether the last check was so long ago that its result is stale."""
+        """Returns whether this node's readiness was last checked so long ago that the result is
+        stale.
+        """
         return self._monotonic() > self._checked_at + _AWAY_S
 
     async def check(self) -> bool:

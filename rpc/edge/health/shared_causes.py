@@ -73,7 +73,7 @@ def takes_pushes(services: Sequence[Service]) -> bool:
 
 
 def no_service(status: GetStatusResponse, services: Sequence[Service]) -> Problem | None:
-    """Returns the problem that no node serves, or that none accepts pushes."""
+    """Returns a health problem if no node serves clones, or if none accepts pushes."""
     members = list(filter(is_member, status.nodes))
     is_on_purpose = all(node.draining for node in members)
     full = [node.name for node in members if node.condition.disk_lacks]
@@ -98,8 +98,8 @@ def no_service(status: GetStatusResponse, services: Sequence[Service]) -> Proble
 
 
 def with_safe_advice(problems: Sequence[Problem], status: GetStatusResponse) -> list[Problem]:
-    """Replaces the advice of problems whose usual fix would fail or mislead until the first problem
-    is solved.
+    """Returns the health problems, with advice to wait in place of each usual fix that would fail
+    or mislead until the first problem in the list is solved.
     """
     postponed: set[str] = set()
     has_majority = has_working_majority(status)

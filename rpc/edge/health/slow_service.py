@@ -1,4 +1,5 @@
-"""Decides whether a node that fails its probe only because it is slow stays in the balancer.
+"""Decides whether a node that fails its readiness probe only because it is slow stays in the load
+balancer.
 
 If all nodes are equally slow, as on overloaded shared storage, each fails the probe's short
 timeout, although clients wait much longer. A balancer would then be left without any node.
@@ -32,8 +33,8 @@ class SlowService:
         self.is_outdone = False
 
     def stays(self, status: core_pb2.CoreStatus, *, has_caught_up: bool) -> bool:
-        """Returns whether a slow node still passes the readiness probe `best`, and so stays in the
-        load balancer.
+        """Returns whether a slow node still passes the readiness probe `/readyz?service=best`, and
+        so stays in the load balancer.
 
         It must have caught up since its start, because a rolling restart waits for this probe.
         """

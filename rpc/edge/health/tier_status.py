@@ -54,7 +54,9 @@ def status_from_state(now_ms: int, state: Connection) -> pb.TierStatus:
 
 
 def members_of(status: core_pb2.CoreStatus) -> _Views:
-    """Returns the members that answered."""
+    """Returns the status reports of the cluster's members that have answered this node, sorted by
+    name.
+    """
     views = (view for view in status.views if view.groups and view.phase != NodePhase.REMOVED)
     return sorted(views, key=lambda view: view.node)
 
@@ -73,7 +75,9 @@ def url_differences(views: _Views) -> Iterator[str]:
 def add_reports(
     tier: pb.TierStatus, status: core_pb2.CoreStatus, *, for_admin: bool = False
 ) -> None:
-    """Adds the nodes' figures and problems to `tier`. Only admins get the store's own messages."""
+    """Adds each node's cold storage counters, such as loads and evictions, and its problems to the
+    tier's status. Only admins get the store's own messages.
+    """
     views = members_of(status)
     tier.has_backup = tier.has_backup or any(view.backup.url for view in views)
     if not tier.enabled:

@@ -1,4 +1,5 @@
-"""Probes this node's advertised URL, when a proxy or a balancer stands in front of its listener.
+"""Probes this node's advertised URL, when a proxy or a load balancer stands in front of its HTTP
+port.
 
 Owns the request, and the record that the URL has ever answered. Must not affect readiness: a
 balancer that dropped the node because of a failed probe would keep that probe failing.
@@ -34,7 +35,7 @@ _ANSWERS = (200, 401, 403, 429)  # a working proxy may refuse anonymous requests
 
 
 def is_behind_proxy(config: NodeConfig) -> bool:
-    """Returns whether advertise.http_url differs from the URL of the node's own listener."""
+    """Returns whether advertise.http_url differs from the URL of the node's own HTTP port."""
     unset = AdvertiseSection(host=config.advertise.host)
     listeners = (config.http, config.grpc, config.metrics)
     own = unset.completed(config.listen, *listeners, config.default_host())
@@ -42,7 +43,9 @@ def is_behind_proxy(config: NodeConfig) -> bool:
 
 
 def answered_marker(config: NodeConfig) -> Path:
-    """Returns the path of the empty file that exists once the current URL has answered."""
+    """Returns the path of the empty file which records that this node's advertised HTTP URL has
+    answered a probe at least once.
+    """
     digest = hashlib.sha256(config.advertise.http_url.encode()).hexdigest()
     return config.node.data_dir / f"url-answered-{digest[:16]}"
 

@@ -14,7 +14,9 @@ from quorepo.v1 import cluster_pb2
 
 
 class UrlState(enum.StrEnum):
-    """The values of `NodeStatus.url_state`."""
+    """Whether a node's advertised HTTP URL answers the node's own probes
+    (`NodeStatus.url_state`).
+    """
 
     UNKNOWN = ""
     UP = "up"
@@ -48,7 +50,9 @@ def url_problems(members: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]
 
 
 def url_problem(url: str, failure: str, *, is_down: bool) -> Problem:
-    """Describes a failed probe, for health and `doctor`."""
+    """Returns the health problem for an advertised HTTP URL that fails its probe; `quorepo doctor`
+    uses it too.
+    """
     subject = f"advertise.http_url {re.sub('//.*@', '//', url)}"  # without a password
     step = "check the proxy or balancer there; then, on a client's machine: quorepo cluster check"
     if is_down:
