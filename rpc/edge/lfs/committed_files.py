@@ -66,8 +66,8 @@ class CommittedFiles:
         )
 
     async def bring(self, view: RepositoryView, ref: bytes, made: Made) -> None:
-        """Copies from the source repository the LFS files of the commits that `made` adds to `ref`,
-        if the source has them.
+        """Copies LFS files from the other repository that an operation, such as a merge from a
+        fork, takes commits from: those that the commits added to `ref` point to, if it has them.
 
         Raises RefsRefused, and what an upload raises.
         """

@@ -94,7 +94,9 @@ class OpenFile:
     async def buffers(
         self, start: int = 0, end: int | None = None
     ) -> AsyncIterator[bytes | bytearray]:
-        """Yields the same as `pieces` with one copy less. The caller may keep each buffer."""
+        """Yields the LFS file's bytes from `start` to before `end`, without converting bytearrays
+        to bytes, which saves a copy. The caller may keep each buffer.
+        """
         end = self.size if end is None else min(end, self.size)
         for offset in range(start, end, _PIECE_BYTES):
             count = min(_PIECE_BYTES, end - offset)

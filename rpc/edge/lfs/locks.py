@@ -106,7 +106,8 @@ class LfsLocks:
         limit: int = 0,
         to_push: bool = False,
     ) -> tuple[list[LockRow], str]:
-        """Locks in the order of their paths, and the cursor of the next page; empty at the end.
+        """Returns a page of a repository's LFS locks, sorted by path, and the cursor of the next
+        page, which is empty at the end.
 
         `to_push`: git-lfs asks before a push, which may create the repository. It would take a
         missing repository for a server without locks, and never ask again.

@@ -13,7 +13,9 @@ from quorepo.storage.history.lfs.lfs_jobs import AllPointers, FoundPointer
 async def missing_files(
     history: HistoryReads, states: States, view: RepositoryView, timeout_s: float
 ) -> list[FoundPointer]:
-    """Returns, by path, the pointers that have no file of their size. Raises as workers do."""
+    """Returns the LFS pointers in a repository's history for which it stores no file of that id and
+    size, sorted by path. Raises as workers do.
+    """
 
     def prepare(_: History) -> AllPointers:
         view.charge_all_refs()

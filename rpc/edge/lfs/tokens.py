@@ -104,8 +104,9 @@ class TransferTokens:
     async def confirmations(
         self, header: str, path: str, oids: Collection[bytes]
     ) -> dict[bytes, str]:
-        """Returns a signature for each LFS file, which proves that an on-demand mirror has offered
-        it to the holder of this `Authorization` header; empty for other repositories.
+        """Returns an HMAC for each LFS file, which proves to any node that a cache of a forge has
+        offered the file to the holder of this `Authorization` header; empty if `path` is not in a
+        cache.
 
         A confirmation is no credential. It only saves other nodes from asking about each file.
         """
@@ -117,7 +118,9 @@ class TransferTokens:
         return {}
 
     def is_confirmed(self, header: str, path: str, oid: bytes, confirmation: str) -> bool:
-        """Verifies a signature from `confirmations`, which any node may have issued recently."""
+        """Verifies the HMAC `confirmation`, which proves that some node has recently offered this
+        LFS file to the holder of this `Authorization` header.
+        """
         if not (confirmation and confirmation.isascii()):
             return False
         for secret in self._directory.rows(access.signing_key):

@@ -58,7 +58,9 @@ class TransferSlots:
             self._metrics.lfs_transfers.labels(operation, result).inc()
 
     async def wait(self, stack: contextlib.AsyncExitStack, operation: Operation) -> None:
-        """Takes a slot until `stack` is closed, and counts no transfer. Raises Unavailable."""
+        """Waits for an LFS upload or download slot and holds it until `stack` is closed, without
+        counting a transfer in the metrics. Raises Unavailable.
+        """
         try:
             async with asyncio.timeout(_WAIT_S):
                 await stack.enter_async_context(self._semaphores[operation].slot(user_served()))
