@@ -1,1 +1,3 @@
-"""Background maintenance of repositories: merging packs, pruning, expiry and derived files."""
+"""Background maintenance of repositories: merging packs, pruning, expiry, and building the lookup
+tables that speed up reads of packs.
+"""

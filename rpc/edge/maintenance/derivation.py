@@ -75,7 +75,9 @@ def packs_without_tables(
     rows: Sequence[PackRow],
     is_queued: Callable[[bytes], bool] = lambda digest: False,
 ) -> list[bytes]:
-    """Returns the digests of the packs on this disk that should get lookup tables, and lack one."""
+    """Returns the digests of a repository's packs on this disk that are large enough for
+    precomputed lookup tables, which speed up reads, and still lack one.
+    """
     if sum(row.object_count for row in rows) < CHANGES_OBJECTS_MIN:
         return []
     small_bytes = sum(row.pack_bytes for row in rows if row.object_count < CHANGES_OBJECTS_MIN)
@@ -109,7 +111,9 @@ def _listing(folder: Path) -> set[str]:
 
 
 class Derivation:
-    """Queues the packs that lack lookup tables, and builds those in a worker process."""
+    """Queues the packs that lack the precomputed lookup tables that speed up reads, and builds
+    those tables in a worker process.
+    """
 
     def __init__(self, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits) -> None:
         self._reads = reads
@@ -124,7 +128,9 @@ class Derivation:
         self.waiting = 0  # packs that wait for their derived files, or are being given them
 
     def check(self, view: RepositoryView) -> None:
-        """Queues the view's packs that lack derived files. May be called in any thread."""
+        """Queues a repository's packs that still lack their precomputed lookup tables, so that a
+        background job builds them. May be called in any thread.
+        """
         found = view.describe(), view.pack_rows, view.row.counter
         pause = self._pauses.get(view.repository_id)
         if pause is not None and view.row.counter >= pause.counter + _BUSY_REVISIONS:
@@ -156,7 +162,9 @@ class Derivation:
         self._loop.run_in_executor(None, check)
 
     def job(self) -> BackgroundJob:
-        """Returns the job that builds packs' derived files. From now on, new views queue packs."""
+        """Returns the background job that builds the queued packs' lookup tables, which speed up
+        reads. From now on, new views queue packs.
+        """
         self._reads.on_new_view = self.check
         self._reads.loads.on_loaded = self._check_after_load
         worker = KeptWorker(self._limits)

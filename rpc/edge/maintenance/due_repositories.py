@@ -72,7 +72,9 @@ class DueRepositories:
         return sum(map(self._surplus, self.to_merge.values()))
 
     async def changed(self) -> set[str]:
-        """Returns the ids of the repositories changed since the last call; updates `to_merge`."""
+        """Returns the ids of the repositories that have changed since the last call, and queues
+        those with too many packs for a merge.
+        """
         if self._followed_index is None:
             self._followed_index = await asyncio.to_thread(self._storage.applied_index)
 
@@ -122,19 +124,22 @@ class DueRepositories:
                 yield repository_id, self.to_repack.pop(repository_id)
 
     def untangle_later(self, repository_id: str, *, has_turn: bool = False) -> None:
-        """Queues a repository for a check of whether its packs have deltas whose bases a clone
-        would not include. If it is already queued, it keeps its place and its `has_turn`.
+        """Queues a repository for a check of whether its packs store many objects as deltas against
+        objects that a clone would not include. If it is already queued, it keeps its place and its
+        `has_turn`.
         """
         self.to_untangle[repository_id] = has_turn or self.to_untangle.get(repository_id, False)
 
     @property
     def is_between_rounds(self) -> bool:
-        """Whether the next `search` starts a new scan over all repositories."""
+        """Whether no periodic scan over all repositories is under way, so that the next step starts
+        a new one.
+        """
         return not self._after
 
     def restart(self, since_s: float) -> None:
-        """Makes the next `search` start a new scan over all repositories, which covers the
-        maintenance that fell due since a Unix time.
+        """Starts the periodic scan over all repositories again from the beginning, covering the
+        maintenance that fell due since the Unix time `since_s`.
         """
         self._after, self._turns_s = "", (since_s, since_s)
         self._is_first_round = True

@@ -127,7 +127,8 @@ class PackSwitch:
         await asyncio.gather(self._long_worker.close(), self._short_worker.close())
 
     def turn(self, path: str) -> asyncio.Lock:
-        """Returns the repository's lock, which keeps two runs from replacing the same pack.
+        """Returns a repository's maintenance lock, which keeps two merges or prunes from replacing
+        the same pack.
 
         A short merge holds it throughout, and a long run until it has claimed its packs.
         """
@@ -135,7 +136,9 @@ class PackSwitch:
 
     @contextlib.asynccontextmanager
     async def long_run(self) -> AsyncIterator[None]:
-        """Holds the node's one slot for long runs, and releases the packs in `taken` at the end."""
+        """Holds the lock that lets a node run only one long merge or prune at a time, and at the
+        end releases the packs that the run had reserved (`taken`).
+        """
         async with self.lock:
             try:
                 yield
@@ -179,7 +182,9 @@ class PackSwitch:
         return await asyncio.to_thread(check)
 
     async def sizes(self, repository_id: str, rows: Sequence[PackRow]) -> list[PackSize]:
-        """Returns the size, age and sharing of each pack, for planning a merge or prune."""
+        """Returns each pack's size and age, and whether forks share it, for planning a merge or
+        prune.
+        """
         reader = self._reads.states.reader(GROUP_STORAGE)
         shared = await asyncio.to_thread(reader.read, lambda db: shared_packs(db, repository_id))
         return [
@@ -192,8 +197,8 @@ class PackSwitch:
         ]  # fmt: skip
 
     async def backlog_budget(self) -> int:
-        """Returns how many bytes an automatic run may rewrite without overfilling the upload
-        backlog of cold storage.
+        """Returns how many bytes of packs automatic maintenance may rewrite without overfilling the
+        upload backlog of cold storage.
 
         A new pack joins the tier's backlog, and pushes must keep half of the space below
         tier.backlog_bytes_max.
@@ -228,8 +233,8 @@ class PackSwitch:
             return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
-        """Returns an empty command whose request id is derived from the packs to remove and the
-        revision `counter`.
+        """Returns an empty log command for replacing the packs `removed`, with a request id derived
+        from their digests and the repository's revision `counter`.
 
         A retry finds them replaced, and a rebuilt pack does not inherit the refusal of earlier
         packs.
@@ -247,7 +252,8 @@ class PackSwitch:
         removed: Collection[bytes],
         command: log_pb2.Command,
     ) -> None:
-        """Sends the new pack to all reachable replicas, and has them check `command` with it.
+        """Sends a merged or pruned pack to all reachable replicas, and has them verify that
+        `command` may replace the packs `removed` with it.
 
         Raises:
             PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.

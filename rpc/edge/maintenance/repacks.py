@@ -56,7 +56,8 @@ class Repacks:
     )
 
     async def due(self, repository_id: str, *, has_turn: bool) -> list[PackSize]:
-        """Returns packs of similar age whose total size has doubled since the last delta search.
+        """Returns the packs of a repository that are due for a repack: packs of similar age whose
+        total size has doubled since their deltas were last computed.
 
         Without `has_turn`, a pack that has no mark counts as searched. So the large pack of an
         earlier release or a first push waits for its repository's turn. So does a long history
@@ -110,18 +111,22 @@ class Repacks:
         return due if due and await self._pack_switch.is_here(repository_id) else []
 
     async def awaits_table(self, view: RepositoryView, digest: bytes) -> bool:
-        """Returns whether the pack's table of changes, which makes checking the pack cheap, is
-        still waiting to be built.
+        """Returns whether a pack is still waiting for its precomputed table of what each commit
+        changes, which makes the check of its delta bases cheap.
         """
         lacking = await asyncio.to_thread(packs_without_tables, view.describe(), view.pack_rows)
         return digest in lacking and self._derivation.waiting > 0
 
     def note_checked(self, view: RepositoryView, digest: bytes) -> None:
-        """Remembers that a pack needs no other check at this revision."""
+        """Remembers that a pack was checked, at the repository's current revision, for deltas
+        against objects that a clone would not include, so that the check is not repeated.
+        """
         self._checked[view.repository_id, digest] = view.row.counter
 
     async def bound(self) -> Bound:
-        """Returns how much a repack may rewrite now."""
+        """Returns how many bytes a repack may rewrite now, given the configured limit, the free
+        disk space and the tier's backlog.
+        """
         # The old packs stay on the disk for a while, and pushes must keep their space.
         usable_bytes = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
         backlog_budget = await self._pack_switch.backlog_budget()

@@ -37,7 +37,9 @@ _TRIED_KEPT = 20_000
 
 
 class Shrink(NamedTuple):
-    """A planned merge, whose result is discarded unless it saves enough."""
+    """A planned merge of a repository's packs to free space under a size limit or quota; its result
+    is discarded unless it saves enough.
+    """
 
     repository_id: str
     digests: frozenset[bytes]
@@ -45,11 +47,15 @@ class Shrink(NamedTuple):
 
     @property
     def key(self) -> int:
-        """A hash that identifies the planned packs, and takes little memory."""
+        """A hash of the repository id and the digests of the packs to merge, which identifies this
+        planned merge in little memory.
+        """
         return hash((self.repository_id, self.digests))
 
     def choose(self, packs: Sequence[PackSize]) -> list[PackSize]:
-        """Returns the planned packs; none if one of them was replaced meanwhile."""
+        """Returns those of `packs` that this planned merge combines; none if one of them was
+        replaced meanwhile.
+        """
         chosen = [pack for pack in packs if pack.digest in self.digests]
         return chosen if len(chosen) == len(self.digests) else []
 
@@ -67,8 +73,9 @@ class Shrinks:
     _missed: LRUCache[int, float] = dataclasses.field(default_factory=lambda: LRUCache(_TRIED_KEPT))
 
     async def safe_merges(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
-        """Returns the merges without side effects: they combine only packs of similar age, and none
-        that forks share. All of them may run.
+        """Returns the pack merges that may free space under a size limit or quota without side
+        effects: they combine only packs of similar age, and none that forks share. All of them may
+        run.
         """
         candidates = self._leftovers if request.cause == "leftovers" else self._own
         packs = [pack for pack in await candidates(view) if not pack.is_shared]
@@ -82,8 +89,8 @@ class Shrinks:
         return self._promising(shrinks)
 
     async def costly_merges(self, view: RepositoryView, request: SpaceRequest) -> list[Shrink]:
-        """Returns costlier merges that could make room for a write that a limit refused; they are
-        alternatives, the least harmful first.
+        """Returns pack merges with side effects that could free space for a write that a size limit
+        or quota refused; they are alternatives, the least harmful first.
 
         They copy shared packs or postpone prunes. So each must make the repository count a tenth
         less than at the refusal, and there are none if it already does.
@@ -113,7 +120,9 @@ class Shrinks:
         return await self._quotas.counted_in(folder, forks)
 
     def note_missed(self, shrink: Shrink) -> None:
-        """Remembers that a merge saved too little, so that further refusals do not repeat it."""
+        """Remembers that a merge of packs saved too little space, so that it is not tried again
+        when a size limit or quota refuses further writes.
+        """
         self._missed[shrink.key] = shrink.gain_min
 
     def _promising(self, shrinks: Sequence[Shrink]) -> list[Shrink]:
