@@ -50,8 +50,8 @@ def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
 def add_level_waits(
     nodes: Iterable[cluster_pb2.NodeStatus], rows: Iterable[NodeRow], cluster_level: int
 ) -> None:
-    """Sets `level_wait` on each member that supports a higher feature level than the cluster's,
-    with the reason why it still holds the level back.
+    """Sets the status field `level_wait` of each member whose release supports a higher level than
+    the cluster uses, to the reason why that member has not yet agreed to raise it.
     """
     waits = {row.name: Registration.decode(row.version).wait for row in rows}
     for node in nodes:
@@ -108,7 +108,9 @@ def fill_in(
     status: core_pb2.CoreStatus,
     draining: Iterable[str],
 ) -> None:
-    """Completes `nodes` from the groups' and cores' status, and appends unregistered members."""
+    """Adds each node's membership, draining mark, health report and replication lag to its status
+    in `nodes`, and appends the members that have not registered in the directory.
+    """
     _append_unregistered(nodes, status)
 
     drained = set(draining)

@@ -21,7 +21,9 @@ _FULL_COPY_LAG_ENTRIES = 256
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemberOf:
-    """The facts about one replica of a Raft group that the plan of a membership change needs."""
+    """One replica of a Raft group, with the facts that decide whether a membership change is safe,
+    such as whether it votes and is reachable.
+    """
 
     node: str
     replica_id: str
@@ -75,7 +77,10 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
 def add_plan(
     status: core_pb2.CoreStatus, node: str, replica_id: str, *, keep_learner: bool
 ) -> cluster_pb2.MembershipPlan:
-    """Plans adding a node. It joins as a learner, which leaves the quorum unchanged at first."""
+    """Describes what adding a node would do to each group's quorum, and any reason to refuse it.
+
+    The node joins as a learner, which leaves the quorum unchanged at first.
+    """
 
     def come(members: Sequence[MemberOf]) -> list[MemberOf]:
         newcomer = MemberOf(
@@ -102,7 +107,9 @@ def _after_catching_up(node: str, keep_learner: bool) -> str:
 
 
 def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster_pb2.MembershipPlan:
-    """Plans promoting a learner, or demoting a voter to a learner that stays one."""
+    """Describes what promoting a learner, or demoting a voter to a permanent learner, would do to
+    each group's quorum, and any reason to refuse it.
+    """
 
     def set_vote(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [
@@ -129,7 +136,8 @@ def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster
 def forget_plan(
     status: core_pb2.CoreStatus, node: str, found: core_pb2.IdentifyNodeResponse
 ) -> cluster_pb2.MembershipPlan:
-    """Plans dropping the record of a node that a recovery removed from every group.
+    """Describes the steps of, and any reason to refuse, dropping the record of a node that a
+    disaster recovery has already removed from every group.
 
     Args:
         found: the replica that answers at its address now.
@@ -144,7 +152,9 @@ def forget_plan(
 
 
 def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
-    """Plans removing a node permanently."""
+    """Describes what removing a node permanently would do to each group's quorum, and any reason to
+    refuse it.
+    """
 
     def go(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [m for m in members if m.node != node]
@@ -182,7 +192,9 @@ def removal_advice(status: core_pb2.CoreStatus) -> str:
 def replace_plan(
     status: core_pb2.CoreStatus, node: str, replica_id: str, *, keep_learner: bool = False
 ) -> cluster_pb2.MembershipPlan:
-    """Plans replacing a node's replica, and checks the quorum without the old replica."""
+    """Describes what replacing a node's replica would do to each group's quorum while the old
+    replica is gone, and any reason to refuse it.
+    """
 
     def go(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [m for m in members if m.node != node]
@@ -212,7 +224,9 @@ def replace_plan(
 def drain_plan(
     status: core_pb2.CoreStatus, node: str, *, draining: bool
 ) -> cluster_pb2.MembershipPlan:
-    """Plans draining or undraining a node. A drained node leads nothing and takes no pushes."""
+    """Describes the steps of draining or undraining a node, and any reason to refuse it. A drained
+    node leads nothing and takes no pushes.
+    """
 
     def mark(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [
@@ -240,7 +254,9 @@ def drain_plan(
 def transfer_plan(
     status: core_pb2.CoreStatus, groups: Iterable[int], to_node: str
 ) -> cluster_pb2.MembershipPlan:
-    """Plans a leader transfer in these groups. Without `to_node`, any other voter may take over."""
+    """Describes the steps of transferring the leadership of these groups, and any reason to refuse
+    it. Without `to_node`, any other voter may take over.
+    """
     plan = _plan(status, "transfer", to_node, list)  # the members stay as they are
     if to_node and not _replicas(status, to_node):
         del plan.impossible[:]

@@ -97,7 +97,9 @@ class PeerChannels:
         return self._resolver.is_stalled(map(host_of, addresses))
 
     async def health(self, address: str, timeout_s: float) -> bool | None:
-        """Does the node serve? None when it does not answer in time."""
+        """Returns whether the node at `address` is ready, according to its gRPC health check; None
+        if it does not answer in time.
+        """
         channel = await self._channel(address)
         stub = health_pb2_grpc.HealthStub(channel)
         try:

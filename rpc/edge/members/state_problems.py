@@ -113,8 +113,8 @@ def _failed_core(node: str, failure: core_pb2.CoreFailure, *, is_up: bool) -> St
 
 
 def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
-    """Returns whether any node has a critical problem with its state, whose repair stops a voter
-    and may have to precede a lagging node's catch-up.
+    """Returns whether any node's state database is critically damaged or differs from the others'.
+    Its repair stops a voter, and may have to precede a lagging node's catch-up.
     """
     kinds = (Kind.STATE_DAMAGED, Kind.STATE_DIFFERS)
     problems = (problem for node in nodes for problem in node.condition.state_problems)
@@ -122,7 +122,9 @@ def blocks_catching_up(nodes: Iterable[NodeStatus]) -> bool:
 
 
 def returning_from_repair(nodes: Iterable[NodeStatus]) -> list[str]:
-    """Returns the repaired nodes that are not ready. A repair ends with a restart."""
+    """Returns the nodes whose state database was repaired, and that are not ready again yet. A
+    repair ends with a restart.
+    """
     return [
         node.name
         for node in nodes
