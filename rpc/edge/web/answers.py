@@ -47,5 +47,7 @@ async def static_file(page: Page) -> web.Response:
 
 
 async def robots(_page: Page) -> web.Response:
-    """Serves robots.txt, which allows only the lists and the front pages."""
+    """Serves robots.txt, which lets crawlers visit only the lists of repositories and each
+    repository's home page.
+    """
     return web.Response(text=_ROBOTS)

@@ -40,7 +40,9 @@ _EXTENDER = re.compile(
 
 
 class ChangedWords:
-    """Marks the changed words on one page of a diff, until the page's budget is used up."""
+    """Highlights the changed words within the lines of a diff, up to a limit on the text compared
+    for one web page.
+    """
 
     def __init__(self, *, ignores_space: bool) -> None:
         self._ignores_space = ignores_space
@@ -85,7 +87,9 @@ class ChangedWords:
 
 
 def with_mark(html: str, start: int, end: int) -> str:
-    """Marks a range of a line's HTML. The offsets count its escaped text, but not its tags."""
+    """Highlights the characters from `start` to `end` in a line of HTML. The offsets count its
+    escaped text, but not its tags.
+    """
     return _with_marks(_TEXT_OR_TAG.findall(html), [(start, end)] if start < end else [])
 
 

@@ -39,7 +39,7 @@ class ClusterPage:
         self._asked: dict[str, asyncio.Task[GetActivityResponse]] = {}  # by user
 
     def routes(self) -> list[SiteRoute]:
-        """Returns the routes that `Site` registers."""
+        """Returns the URL route of the cluster's health page, for `Site` to register."""
         return [SiteRoute("cluster", self._show, needs_sign_in=True)]
 
     async def _show(self, page: Page) -> web.StreamResponse:

@@ -1,4 +1,5 @@
-"""A status of the cluster as the cluster page draws it: the nodes, and the elections on a timeline.
+"""Prepares the cluster's status for drawing on its web page: the nodes, and the leader elections on
+a time axis.
 
 Must not assess health: the words come from `health/assessment.py`.
 """
@@ -35,7 +36,9 @@ class DrawnNode:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Mark:
-    """A leader election on the timeline. `percent` is its position, from the start (0) to now."""
+    """A leader election on the cluster page's time axis. `percent` is its position, from the start
+    (0) to now.
+    """
 
     group: int
     term: int
@@ -84,7 +87,9 @@ def _disk_percent(condition: cluster_pb2.NodeCondition) -> int | None:
 
 
 def timeline(check: HealthCheck) -> Timeline:
-    """Places the elections that the nodes remember on a time axis that ends at the check."""
+    """Places the recent leader elections on a time axis that ends at the time of the health
+    check.
+    """
     won = []
     for group in check.status.groups:
         at_s = check.at_s

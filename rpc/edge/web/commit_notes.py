@@ -20,7 +20,9 @@ _SHOWN_BYTES_MAX = 64 * 1024  # likewise of all
 
 
 class Note(NamedTuple):
-    """The start of a note. `path` is its file in the notes' tree."""
+    """The text of a commit's git note, possibly truncated. `path` is its file in the notes'
+    tree.
+    """
 
     path: bytes
     text: bytes

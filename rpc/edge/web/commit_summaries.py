@@ -68,7 +68,9 @@ def summary_of(history: History, oid: bytes) -> Summary:
 
 
 def listed_summary_of(history: History, oid: bytes) -> Summary:
-    """Like `summary_of`, but with at most two parents, which show that it is a merge."""
+    """Returns a commit's summary for a list of commits, with at most two parents, which suffice to
+    show that it is a merge.
+    """
     summary = summary_of(history, oid)
     return summary._replace(parents=summary.parents[:2]) if len(summary.parents) > 2 else summary
 

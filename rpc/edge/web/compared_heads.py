@@ -1,4 +1,5 @@
-"""Resolves the base and the head of a comparison. The head may be `PATH:REV` in another repository.
+"""Resolves the two sides of the compare page, `BASE...HEAD`, to commits. The head may be `PATH:REV`
+in another repository.
 
 The visitor must be allowed to read that repository, and gets only what a fetch from it would give,
 as with the API's `foreign`. The guard answers alike for a hidden and for a missing repository.
@@ -39,7 +40,9 @@ def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
 
 
 def place_of(head: bytes) -> bytes:
-    """Returns the repository prefix `PATH:` of a comparison's head; empty if it has none."""
+    """Returns the prefix `PATH:` with which the HEAD of `BASE...HEAD` names another repository;
+    empty if it has none.
+    """
     return found[1] + b":" if (found := _ELSEWHERE.fullmatch(head)) else b""
 
 
@@ -51,7 +54,7 @@ def with_head_at(path: str, text: bytes) -> bytes:
 
 
 class Head(NamedTuple):
-    """The head of a comparison."""
+    """The resolved HEAD side of the compare page's `BASE...HEAD`: a commit and its repository."""
 
     commit: bytes
     path: str  # of the repository that has pages for the commit
@@ -59,8 +62,8 @@ class Head(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A name, in a comparison that is pinned to commit ids, that has since moved to another commit
-    or been deleted.
+    """A ref that has moved or been deleted since a link to the compare page pinned it to a commit
+    id.
     """
 
     name: bytes
@@ -86,7 +89,9 @@ class Ends(NamedTuple):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class ComparedHeads:
-    """Resolves `REV` or `PATH:REV` with the visitor's rights."""
+    """Resolves the sides of the compare page, each a git revision or `PATH:REV` in another
+    repository, with the visitor's rights.
+    """
 
     commits: VisibleCommits
     guard: Guard
@@ -94,7 +99,9 @@ class ComparedHeads:
     visible_refs: VisibleRefs
 
     async def ends(self, page: RepositoryPage, names: tuple[bytes, bytes]) -> Ends:
-        """Resolves a base and a head, or the commits of `?at=BASE..HEAD`. Raises as `named`."""
+        """Resolves the compare page's two `names` to commits, unless the URL pins the commit ids
+        with `?at=BASE..HEAD`. Raises as `named`.
+        """
         if not (pin := page.param_bytes("at")):
             base = await self._base(page, names[0])
             return Ends(base, await self.named(page, names[1]), names, [])
@@ -133,7 +140,10 @@ class ComparedHeads:
             return b""
 
     async def named(self, page: RepositoryPage, name: bytes) -> Head:
-        """Resolves a head. Raises NotFound, InvalidArgument, and what the guard raises."""
+        """Resolves the HEAD side of the compare page's `BASE...HEAD`, a git revision or `PATH:REV`
+        in another repository, to a commit. Raises NotFound, InvalidArgument, and what the guard
+        raises.
+        """
         own = page.view
         other, revision = await self._opened(page, name)
         if other is own:

@@ -27,7 +27,9 @@ def _shown_text(file: FileDiff) -> str:
 
 
 def excerpts_of(files: list[FileDiff]) -> dict[DiffSide, Excerpt]:
-    """Returns the lines that a diff shows of each side. Context lines come from the new side."""
+    """Returns the lines that a diff shows of each file's old and new version, for syntax
+    highlighting. Context lines come from the new side.
+    """
     found: dict[DiffSide, Excerpt] = {}
     for file in files:
         for (_, old, new, _), text in zip(file.lines, _shown_text(file).split("\n"), strict=False):

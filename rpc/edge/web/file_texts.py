@@ -106,7 +106,7 @@ class Code:
 
     @property
     def earlier_line(self) -> int:
-        """The first line of the part before this one."""
+        """The line number at which the previous page of a large file begins."""
         return max(1, self.first_line - _PART_STEP)
 
     def numbered(self, numbers: range, marks: Marks) -> Markup:
@@ -128,7 +128,9 @@ class Code:
 
 
 def is_markdown(spot: Spot) -> bool:
-    """Returns whether the entry has a Markdown file name, and is not a symbolic link."""
+    """Returns whether the file that a web page shows has a Markdown file name, and is not a
+    symbolic link.
+    """
     return spot.entry.name.lower().endswith(MARKDOWN_ENDINGS) and spot.entry.mode != LINK_MODE
 
 
@@ -175,7 +177,8 @@ class FileTexts:
         return text_of(b"".join(pieces))
 
     async def part(self, spot: Spot, start: Text, first_line: int, marked: range) -> Code:
-        """Returns the code from `first_line`, or if that is 0, a part that has the marked lines.
+        """Returns the highlighted part of a file that its web page shows: from `first_line`, or if
+        that is 0, around the lines `marked`.
 
         `start` comes from `read`. It is also the result for a line that the file lacks, and for an
         LFS file.

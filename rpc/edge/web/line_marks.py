@@ -1,4 +1,4 @@
-"""The marked lines of a file's page, and the links that keep them.
+"""The lines that a URL highlights on a file's web page, and the links that preserve that selection.
 
 Marks are in the query (`?lines=2-4`), because a server never sees a URL's fragment and could not
 pass it on. The fragment (`#L2`) only scrolls.
@@ -26,7 +26,9 @@ def lines_text(first: int, last: int) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class Marks:
-    """The lines that a page's URL marks, counted from 1. `lines` may be empty."""
+    """The lines of a file that a web page's URL highlights with `?lines=`, counted from 1. `lines`
+    may be empty.
+    """
 
     page: Page
     route: str
@@ -41,7 +43,9 @@ class Marks:
 
     @property
     def text(self) -> str:
-        """The value of `?lines=`; empty without marks."""
+        """The highlighted lines as the value of the URL parameter `?lines=`, such as `2-4`; empty
+        if there are none.
+        """
         return lines_text(self.lines[0], self.lines[-1]) if self.lines else ""
 
     @property
@@ -60,11 +64,13 @@ class Marks:
         return spot.url(route, None, **query, **self._place) + self._fragment
 
     def permalink(self, spot: Spot) -> str:
-        """Returns this page's URL with the commit's id."""
+        """Returns the URL of this file's web page with the same highlighted lines, and with the
+        commit id in place of a ref name.
+        """
         return spot.permalink(self.route, **self.options, **self._place) + self._fragment
 
     def number_links(self, numbers: range) -> list[str]:
-        """Returns the relative URL of each line's number.
+        """Returns, for each line number on a file's web page, the relative URL that it links to.
 
         It marks that line. If one line is marked already, it marks the range between the two.
         """

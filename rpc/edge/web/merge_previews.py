@@ -24,7 +24,9 @@ _UNCHECKED = "the trial merge failed or exceeded its limits, so its warnings are
 
 
 class Preview(NamedTuple):
-    """The sides of a comparison's diff: from `old` to `merged`, or else to the head."""
+    """What the compare page diffs: the commit `old` against the tree of a trial merge (`merged`),
+    or, without one, against the compared head commit.
+    """
 
     old: bytes
     is_related: bool = True
@@ -46,7 +48,8 @@ class MergePreviews:
     async def of(
         self, view: RepositoryView, base: bytes, head: bytes, dots: bytes, *, warns: bool = False
     ) -> Preview:
-        """Returns the sides to compare. Two dots and unrelated commits are compared directly.
+        """Returns the two sides of the diff for `BASE...HEAD` or `BASE..HEAD`; for three dots it
+        tries a merge of `head` into `base`. Two dots and unrelated commits are compared directly.
 
         With `warns`, it also tries a fast-forward, which only its warnings need.
         """

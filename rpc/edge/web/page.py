@@ -121,11 +121,15 @@ class RepositoryPage(Page):
         return self.urls.repository(self.path, *parts, **query)
 
     def url_at(self, route: str, revision: bytes | str, path: bytes) -> str:
-        """Returns the URL of a path's page at another revision, which may lack that path."""
+        """Returns the URL of the web page of a file or folder at another git revision, which may
+        lack that path.
+        """
         return self.url(route, revision, path, nearest="1" if path and route != "commits" else "")
 
     def tab_url(self, tab: str, revision: bytes) -> str:
-        """Returns the URL of a tab that keeps the revision; an empty one is the default branch."""
+        """Returns the URL of one of a repository's navigation tabs, such as `commits`, at a git
+        revision; an empty revision means the default branch.
+        """
         if revision in (b"", b"HEAD", default_name(self.view)):
             return self.url("" if tab == "code" else tab)
         if tab in ("code", "commits", "lfs"):
@@ -134,12 +138,15 @@ class RepositoryPage(Page):
 
     @property
     def kept_revision(self) -> bytes:
-        """The `?rev=` that a page without a revision of its own passes on to the other tabs."""
+        """The git revision in the URL's `?rev=`, which a page that shows no particular commit keeps
+        in its navigation links.
+        """
         revision = self.param_bytes("rev").strip()
         return b"" if b".." in revision else revision  # no ref has it, and a browser would go up
 
     def source_comparison_url(self, revision: bytes) -> str:
-        """Returns the URL that compares a fork's revision with its source's default branch.
+        """Returns the URL of the page that compares a branch or commit of this fork with the
+        default branch of the repository that it was forked from.
 
         Without a revision it takes the fork's default branch, and is empty if that is missing.
         """

@@ -49,7 +49,9 @@ def _first(refs: RefsView, prefix: bytes) -> list[bytes]:
 
 
 def version_key(name: bytes) -> bytes:
-    """Sorts in this order: v2.9, 2.10.dev0, 2.10a1, v2.10-rc1, 2.10, v2.10.1."""
+    """Returns a key that sorts ref names as version numbers: v2.9, 2.10.dev0, 2.10a1, v2.10-rc1,
+    2.10, v2.10.1.
+    """
     name = _VERSION_START.sub(b"v", name.lower())
     name = _PRERELEASE.sub(b"-", name).replace(b"-dev", b"--dev")
     return re.sub(rb"[0-9]+", lambda number: number[0].zfill(12), name) + b"."

@@ -64,7 +64,9 @@ class RefLists:
         self._api = api
 
     def routes(self) -> list[Route]:
-        """Returns the routes. The ref log needs `write`: it shows what a force push took back."""
+        """Returns the URL routes of the pages of branches, tags and the ref log. The ref log needs
+        `write`: it shows what a force push took back.
+        """
         return [
             Route("branches", functools.partial(self.refs, _BRANCHES)),
             Route("tags", functools.partial(self.refs, _TAGS)),

@@ -47,7 +47,9 @@ class SignIn:
         self._refused_logins = refused_logins
 
     async def sign_in(self, page: Page) -> web.Response:
-        """Serves the sign-in form, and signs in with a posted token or a demo's link."""
+        """Serves the sign-in form, and signs a browser in with a posted token or with the code in a
+        demo cluster's sign-in link.
+        """
         try:
             if page.request.method == "POST":
                 _refuse_other_sites(page)

@@ -1,5 +1,6 @@
-"""Routes each web request, authenticates the user, and calls the page's handler
-inside a context."""
+"""Routes each web request, authenticates the user, and calls the page's handler inside a request
+context.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +111,9 @@ class Site:
 
     @property
     def pattern(self) -> str:
-        """Returns the route of web pages, whatever they end with: a file may be `info/refs`."""
+        """Returns the aiohttp URL pattern that matches all web pages of repositories, even the page
+        of a file whose path ends like a git URL, such as `info/refs`.
+        """
         names = "|".join(re.escape(name) for name in self._routes if name)
         return rf"/{{page:(?s:(?:(?!\.git/).)+\.git/(?:(?:{names})(?:/.*)?)?)}}"
 
@@ -182,7 +185,9 @@ class Site:
         return links
 
     def repository_of(self, request: web.Request) -> str:
-        """Returns the path of a request that matches `pattern`. Raises InvalidArgument."""
+        """Returns the normalized repository path in the URL of a repository's web page. Raises
+        InvalidArgument.
+        """
         before = unquoted(self._raw_path(request)).partition(b".git/")[0]
         return normalize_path(before.decode("utf-8", "surrogateescape").strip("/"))
 

@@ -49,23 +49,31 @@ class Spot:
     target: bytes = b""  # of a symbolic link
 
     def url(self, route: str, path: bytes | None = None, **query: str) -> str:
-        """Returns the URL of a page at the same revision, for this entry or else for `path`."""
+        """Returns the URL of the web page `route`, such as `blame`, at the same git revision, for
+        this file or folder, or else for `path`.
+        """
         return self.page.url(
             route, self.revision, self.entry.path if path is None else path, **query
         )
 
     def permalink(self, route: str, **query: str) -> str:
-        """Returns the URL of a page for this entry, with the commit id in place of a ref name."""
+        """Returns the URL of the web page `route` for this file or folder, with the commit id in
+        place of a ref name.
+        """
         return self.page.url(route, self.commit.hex(), self.entry.path, **query)
 
     @property
     def label(self) -> bytes:
-        """The revision as pages show it: the ref's short name, or else the short commit id."""
+        """The name that web pages show for this file's commit: the ref's short name, or else the
+        short commit id.
+        """
         return re.sub(rb"^refs/(heads|tags)/", b"", self.ref) or self.commit.hex()[:8].encode()
 
     @property
     def folders(self) -> list[tuple[bytes, str]]:
-        """Name and URL of each folder between the root and the entry."""
+        """The name and URL of each parent folder of this file or folder, without the root, for
+        breadcrumb links.
+        """
         names = self.entry.path.split(b"/")[:-1]
         return [(name, self.url("tree", b"/".join(names[: n + 1]))) for n, name in enumerate(names)]
 
@@ -75,8 +83,8 @@ class Spot:
         return "" if self.entry.mode == LINK_MODE else picture_type_of(self.entry.name)
 
     def at(self, history: History, path: bytes) -> Spot:
-        """Returns the entry at another path of the same commit. Reads packs. Raises NotFound,
-        InvalidArgument.
+        """Returns the file or folder at another path of the same commit. Reads packs. Raises
+        NotFound, InvalidArgument.
         """
         entry = objects.entry_at(history, self.root, path)
         size = history.size(entry.oid) if entry.type == BLOB else 0
@@ -92,7 +100,9 @@ class Spot:
         return dataclasses.replace(self, size=history.size(self.entry.oid), pointer=None)
 
     def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
-        """Walks a path as far as it exists. Returns the last entry found, and the rest."""
+        """Follows a path through the commit's tree as far as it exists, and returns the last file
+        or folder found and the rest of the path.
+        """
         names, tree, depth = path.split(b"/"), self.root, 0
         while depth < len(names) and (found := history.child(tree, names[depth])):
             mode, tree = found
@@ -102,8 +112,10 @@ class Spot:
         return self.at(history, b"/".join(names[:depth])), b"/".join(names[depth:])
 
     def resolved(self, history: History, rest: bytes = b"") -> tuple[Spot, bytes]:
-        """Follows symbolic links from this entry towards `rest`, and returns the last entry found
-        and the remaining path. It stops at a link that leaves the repository or loops."""
+        """Follows this symbolic link, with the path `rest` appended, and any further links; returns
+        the last file or folder found and the remaining path. It stops at a link that leaves the
+        repository or loops.
+        """
         spot = self
         for _ in range(_LINKS_MAX):
             folder = posixpath.dirname(spot.entry.path)
@@ -121,8 +133,8 @@ class Spot:
         return None if rest or spot.entry.mode == LINK_MODE else spot
 
     def submodule(self, history: History) -> Submodule | None:
-        """Returns the repository of this entry, if `.gitmodules` names one that a browser can
-        reach.
+        """Returns a link to this submodule's repository, if `.gitmodules` names one that a browser
+        can reach.
         """
         return submodules(history, self.page, self.root).get(self.entry.path)
 

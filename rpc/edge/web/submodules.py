@@ -24,7 +24,9 @@ class Submodule(NamedTuple):
     is_here: bool  # in this cluster
 
     def below(self, route: str, commit: bytes, path: bytes) -> str:
-        """Returns the URL of a path at a commit. For another server it has GitHub's form."""
+        """Returns the URL of the web page for a path at a commit in the submodule's repository. For
+        another server it has GitHub's form.
+        """
         root = self.url.rstrip("/").removesuffix("" if self.is_here else ".git")
         return f"{root}/{route}/{commit.hex()}/{quote(path)}".rstrip("/")
 

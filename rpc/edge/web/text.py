@@ -40,15 +40,15 @@ def field(value: bytes) -> str:
 
 
 def name(value: bytes | str) -> Markup:
-    """Renders a path or a ref as `text` does, and keeps right-to-left text from reordering its
-    components. It is not for attributes.
+    """Renders a path or a ref name as HTML with invisible characters escaped, and keeps
+    right-to-left text from reordering its components. It is not for attributes.
     """
     return Markup(isolate_phrases(str(escape(text(value)))))  # noqa: S704  it is escaped
 
 
 def found_line(before: str, match: str, after: str, path: bytes) -> Markup:
-    """Renders a search result's line as `lines` does, with the match marked and right-to-left text
-    isolated.
+    """Renders a search result's line as HTML, with invisible characters escaped, the match
+    highlighted and right-to-left text isolated.
     """
     parts = [str(escape(lines(part))) for part in (before, match, after)]
     start = len(parts[0])
