@@ -1,5 +1,5 @@
-"""Finds where each webhook resumes: at its own cursor, or at the shared checkpoint that covers idle
-webhooks.
+"""Finds the event at which each webhook resumes: its own saved cursor, or the one cursor that is
+saved for all idle webhooks together (the *checkpoint*).
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from quorepo.rpc.edge.webhooks import records
 
 
 def newest(directory: Connection) -> Checkpoint:
-    """Returns the newest shared checkpoint of idle webhooks, with the webhooks added since then
-    listed as exceptions.
+    """Returns the newest event cursor that was saved for all idle webhooks together, with a list of
+    the webhooks that it does not cover, such as those added since.
 
     It is empty if there is no usable one.
     """

@@ -1,4 +1,6 @@
-"""One attempt at one delivery, with the rights that the webhook's owner has at that moment."""
+"""Makes one attempt to deliver an event to a webhook, with the rights that the webhook's owner has
+at that time.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +108,8 @@ class Deliverer:
     async def send(
         self, webhook: Webhook, due: Due, around: AbstractContextManager[None] = _UNOBSERVED
     ) -> bool:
-        """Posts an event; returns False if it has no message or the owner may not see it.
+        """Posts an event to a webhook's URL; returns False, and sends nothing, if the event has no
+        webhook payload or the webhook's owner may not see it.
 
         `around` encloses the HTTP request alone, without the time to build its body.
         Raises a QuorepoError that says why the delivery failed.

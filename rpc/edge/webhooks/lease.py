@@ -28,16 +28,18 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether requests may begin now."""
+        """Whether this node's permission to send webhook requests has not yet expired."""
         return self._clock() < self._expires_at
 
     def renew(self) -> None:
-        """Extends the lease after a confirmation, and wakes those who wait for it."""
+        """Extends this node's permission to send webhooks after its Raft leadership was confirmed,
+        and wakes the deliveries that wait for it.
+        """
         self._expires_at = self._clock() + _LEASE_S
         self._renewed.set()
 
     async def wait(self) -> None:
-        """Waits until the lease is held."""
+        """Waits until this node has an unexpired permission to send webhooks."""
         while not self.is_held:
             self._renewed.clear()
             await self._renewed.wait()

@@ -131,7 +131,9 @@ class Outbox:
         self._lost.time.FromMilliseconds(time_ms)
 
     def state(self, purged: Container[str]) -> WebhookState:
-        """Returns the delivery state to replicate. It names no ref of a purged repository."""
+        """Returns this webhook's failing, finished and lost deliveries, to be saved through the
+        Raft log. It names no ref of a purged repository.
+        """
 
         def is_kept(entry: WebhookState.Entry) -> bool:
             return entry.repository_id not in purged or not entry.delivery.ref

@@ -41,8 +41,8 @@ class Item(NamedTuple):
 
     @property
     def scopes(self) -> frozenset[str]:
-        """The webhook scopes (repository id and parent folders) that covered the event's repository
-        at that time.
+        """The scopes (repository id and parent folders) on which a webhook gets this event, by the
+        repository's paths when the event happened.
         """
         key, paths = self.event.repository_id, (self.event.old_path, self.event.new_path)
         resources = (Resource(path, key) for path in (self.path_then, *paths) if path)
@@ -93,7 +93,9 @@ class AllPaths(EventPaths):
     def shown(
         self, identity: Identity, change: TransactionRow | PathChange, now: CurrentLocation
     ) -> Paths | None:
-        """Returns the event's paths, and never None."""
+        """Returns an event's repository paths without checking the user's rights, and so never
+        None.
+        """
         paths = [now.resource.path]
         if isinstance(change, PathChange) and not now.is_filled_here:
             paths += [change.old_path, change.new_path]
@@ -119,13 +121,15 @@ class Pages:
         self._new = partial(EventStream, paths, reads, visible_refs, visible_repositories)
 
     async def stream(self) -> EventStream:
-        """Returns a stream whose cursor is at the end of the history."""
+        """Returns a stream of the events of all repositories, positioned after the newest event."""
         stream = self._new(WatchRequest(), "", lambda: _READS_ALL)
         await stream.begin()
         return stream
 
     async def continued(self, stream: EventStream, cursor: Cursor) -> tuple[Cursor, bool]:
-        """Returns the nearest valid cursor, and whether history between the two was deleted."""
+        """Returns the valid event cursor nearest to `cursor`, which a restore or the deletion of
+        old history may have invalidated, and whether history between the two was deleted.
+        """
         return await stream.read(partial(continued, cursor))
 
     async def after(self, stream: EventStream, start: Cursor) -> Page:

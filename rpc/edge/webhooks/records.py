@@ -85,7 +85,9 @@ def skipped(connection: Connection) -> list[str]:
 def saved(
     connection: Connection, keys: list[tuple[str, str]]
 ) -> list[tuple[Webhook, bytes, WebhookState]]:
-    """Returns those of the webhooks that exist, each with its cursor and its state."""
+    """Returns the stored webhooks with these (scope, id) keys, each with its saved event cursor and
+    delivery state; omits those that do not exist.
+    """
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
     found = []
     for key in keys:
@@ -104,8 +106,8 @@ def saved(
 
 
 def encoded(state: WebhookState) -> bytes:
-    """Serializes a delivery state, with a leading flag if it has only finished deliveries, so that
-    `notable_states` can skip it.
+    """Serializes a webhook's delivery state, with a leading flag if it has only finished
+    deliveries, so that the search for pending or failed ones (`notable_states`) can skip it.
     """
     is_routine = [field.name for field, _ in state.ListFields()] in ([], ["finished"])
     return WebhookState(is_routine=is_routine).SerializeToString() + state.SerializeToString()

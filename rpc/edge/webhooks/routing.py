@@ -57,19 +57,22 @@ class Routing:
         self.active: set[Outbox] = set()  # they may have progress to save, or were closed
 
     def is_open(self, box: Outbox) -> bool:
-        """Returns whether an outbox's webhook was neither removed nor replaced."""
+        """Returns whether the delivery queue `box` is still in use: its webhook was neither removed
+        nor replaced.
+        """
         return box in self._by_scope.keys_of
 
     def cursor_of(self, box: Outbox) -> Cursor:
-        """Returns the cursor at which a new leader must resume this outbox, after updating the
-        outbox's `read_to`.
+        """Returns the event cursor at which a new leader must resume a webhook's delivery queue,
+        after updating how far that queue has read.
         """
         if box not in self.behind:
             box.read_to = later(box.read_to, self.head)
         return box.cursor
 
     async def run(self) -> None:
-        """Fills the outboxes until it is cancelled.
+        """Reads new events and adds them to the delivery queues of the matching webhooks, until it
+        is cancelled.
 
         Raises:
             Unavailable: nothing is lost, and another call continues.

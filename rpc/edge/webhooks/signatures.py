@@ -28,7 +28,9 @@ def signing_key(secret: bytes) -> bytes:
 
 
 def signed_headers(message: Message, delivery_id: str, secret: bytes, now_s: int) -> dict[str, str]:
-    """Returns signed headers. Call it for each attempt, as receivers refuse an old timestamp."""
+    """Returns the HTTP headers of a webhook request, with HMAC signatures in the formats of GitHub
+    and of Standard Webhooks. Call it for each attempt, as receivers refuse an old timestamp.
+    """
     signed = f"{delivery_id}.{now_s}.".encode() + message.body
     signature = base64.b64encode(hmac.digest(signing_key(secret), signed, "sha256")).decode()
     return {

@@ -40,7 +40,8 @@ class DeliverySlots:
         )
 
     def receiver_of(self, webhook: Webhook) -> Receiver:
-        """Returns a webhook's receiver. Its window is remembered while somebody keeps the result.
+        """Returns the object that limits concurrent requests to a webhook's URL. Its window is
+        remembered while somebody keeps the result.
 
         An owner's webhooks share it if their URLs differ at most in the query.
         """
