@@ -79,8 +79,8 @@ def proxy_for(host: str, port: int, proxy_url: str) -> str:
 
 
 def allowed_targets(host: str, port: int, allow_private: bool, proxy_url: str) -> list[str]:
-    """Returns each HOST:PORT to try, directly or through the proxy. Blocks. Raises as
-    `allowed_addresses`.
+    """Returns each HOST:PORT that an outbound request to a host may connect to, directly or through
+    an HTTP proxy. Blocks. Raises as `allowed_addresses`.
 
     A proxy's DNS may answer differently, so it gets the name only if every address is allowed.
     """
@@ -91,7 +91,8 @@ def allowed_targets(host: str, port: int, allow_private: bool, proxy_url: str) -
 
 
 def tunnel_attempts(targets: list[str], timeout_s: float) -> list[tuple[str, float]]:
-    """Returns the tunnels to ask a proxy for, in order, each with its timeout in seconds.
+    """Returns the HTTP CONNECT requests to try at a proxy, in order, each as its target (HOST:PORT)
+    and its timeout in seconds.
 
     A proxy says nothing while it waits for a silent address, so the first timeout is short. The
     proxy may only be slow, so the timeouts grow, and at last the first target gets the whole time.

@@ -162,8 +162,8 @@ async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:
-    """Sleeps for one interval, and then for further intervals until the change counter differs from
-    `idle_since`.
+    """Sleeps between two steps of a background job: for one interval, and then for further
+    intervals while the counter of state changes, `changes`, still equals `idle_since`.
     """
     await next_tick(interval_s)
     while changes is not None and changes.number == idle_since:

@@ -25,6 +25,7 @@ class CheckedTargets(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
+        """Returns the fixed, already validated addresses, whatever host and port are asked for."""
         return [_result(host, *split_address(target)) for target in self._targets]
 
     async def close(self) -> None:
@@ -42,6 +43,9 @@ class ConfiguredHosts(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
+        """Resolves a host name to its IP addresses, or to the last known ones during a DNS outage.
+        Raises OSError if there are none.
+        """
         ips = await self._resolver.resolve(host, math.inf)  # the request has a timeout
         if not ips:
             raise OSError(f"cannot resolve {host}: {self._resolver.failure(host)}")

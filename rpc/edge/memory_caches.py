@@ -16,7 +16,9 @@ class MemoryCaches:
         self._clears: list[Callable[[], None]] = []
 
     def limit(self, in_edge: int) -> int:
-        """Scales a cache's size limit in the edge, `in_edge`, to this process's fraction of it."""
+        """Returns this process's size limit for an in-memory cache whose limit in the edge is
+        `in_edge`; a front gets only a fraction of that.
+        """
         return int(in_edge * self._fraction)
 
     def on_erasure(self, clear: Callable[[], None]) -> None:

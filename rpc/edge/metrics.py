@@ -581,6 +581,9 @@ class BackupMetrics(Collector):
         self.status: backup_pb2.BackupStatus | None = None  # until the first check
 
     def collect(self) -> Iterator[Metric]:
+        """Yields the Prometheus metrics of the backup's last known status; none while it is
+        unknown.
+        """
         status = self.status
         if status is None:
             return

@@ -47,7 +47,8 @@ class SharedCalls[T]:
     async def run(
         self, key: Hashable, call: Callable[[Notify], Awaitable[T]], listener: Notify
     ) -> T:
-        """Returns the result of the running call for `key`; starts `call` if none runs.
+        """Returns the result of the running call for `key`, and starts `call` if none runs;
+        `listener` receives the call's progress messages.
 
         `call` gets a function that sends progress to all waiters. The call is cancelled only when
         its last waiter is cancelled. Raises what the call raises.

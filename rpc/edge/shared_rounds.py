@@ -42,7 +42,8 @@ class Rounds[Item, Answer]:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def ask(self, item: Item, timeout_s: float) -> Answer:
-        """Returns the item's answer from a round that starts after this call.
+        """Adds `item` to the next batched call, which starts after this method is called, and
+        returns the item's answer.
 
         Raises:
             TimeoutError: not within `timeout_s`.
