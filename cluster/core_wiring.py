@@ -1,4 +1,4 @@
-"""Builds the parts of the core process, and connects them.
+"""Constructs the components of the core process, and connects them to each other.
 
 `build_node` makes the parts that work without Raft, and `start_groups` the others, once the node
 has a cluster and an open disk. Each step takes the results of earlier steps and returns its parts.
@@ -98,7 +98,9 @@ _REGISTER_TIMEOUT_S = 10.0
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class NodeParts:
-    """The parts that exist from the start of the process, before the node has a cluster."""
+    """The components of the core that exist from the start of the process, before the node belongs
+    to a cluster.
+    """
 
     settings: CoreSettings
     end_process: Callable[[BaseException], None]
@@ -129,7 +131,8 @@ def build_node(
     repair: Callable[[], RepairWithoutRaft | None],
     end_process: Callable[[BaseException], None],
 ) -> NodeParts:
-    """Builds the parts that form a cluster, and that answer the edge and the peers meanwhile.
+    """Constructs the core's components that found or join a cluster, and that answer the edge and
+    the peers until the Raft groups run.
 
     They outlive that phase, so they look up what comes later: `groups()` is None until
     `start_groups` has returned, and `repair()` is the last repair that ran before it, if any.
@@ -252,7 +255,9 @@ class PackParts:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RaftParts:
-    """The Raft host, and the parts that it calls."""
+    """The Raft engine, and the components that it calls: transport, apply, snapshots and the check
+    that an entry's packs are on disk.
+    """
 
     transport: PeerTransport
     apply: ApplyThread
@@ -285,7 +290,7 @@ class _TierParts:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class GroupParts:
-    """The parts that exist once the Raft groups run."""
+    """The components of the core that exist only once the Raft groups run."""
 
     disk: NodeDisk
     handshake: DiskHandshake

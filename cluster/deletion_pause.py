@@ -86,7 +86,9 @@ class DeletionPause:
         return max(0.0, self._ends_at - now)
 
     def lasted_s(self) -> float:
-        """Returns the uptime since the last jump, up to the length of the pause."""
+        """Returns the uptime since the clock last jumped forward, at most the time for which such a
+        jump pauses deletion.
+        """
         return max(0.0, self._pause_s - self.left_s())
 
     async def save(self) -> None:
@@ -101,7 +103,9 @@ class DeletionPause:
             log.warning("cannot record the time", extra=fields(error=str(error)))
 
     async def run(self) -> None:
-        """Calls `save` every minute, until it is cancelled."""
+        """Writes the current time and the remaining pause of deletion to disk every minute, until
+        it is cancelled.
+        """
         while True:
             await self.save()
             await asyncio.sleep(_SAVE_INTERVAL_S)

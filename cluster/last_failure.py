@@ -172,7 +172,9 @@ class FailureRecord:
             log.warning("could not record the fatal error", extra=fields(error=str(problem)))
 
     async def clear_when_resolved(self, applied_index: Callable[[int], int]) -> None:
-        """Removes the record once its entry is applied; without an entry, after a minute."""
+        """Removes `last-failure.json` once the log entry at which the core failed is applied, or
+        after a minute if the failure names no entry.
+        """
         if (failure := self.current) is not None:
             if not failure.index:
                 await asyncio.sleep(_STABLE_AFTER_S)

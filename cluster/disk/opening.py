@@ -70,7 +70,11 @@ async def open_disk(
     metrics: ClusterMetrics,
     stack: contextlib.AsyncExitStack,
 ) -> NodeDisk:
-    """Opens everything; `stack` closes it, even after errors. Raises UnusableState, FatalError."""
+    """Opens the data directory's state databases and journal, and recovers from a crash; `stack`
+    closes them, even after errors.
+
+    Raises UnusableState, FatalError.
+    """
     layouts = {group: GroupLayout(data_dir, group) for group in groups}
     for group, layout in layouts.items():
         layout.create()

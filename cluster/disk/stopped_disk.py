@@ -159,7 +159,9 @@ class StoppedDisk:
                     self._inline[pack.digest] = entry.group, entry.index
 
     def left_out(self) -> Iterator[Entry]:
-        """Yields each entry that `state` could not apply, and the later entries of its group."""
+        """Yields the log entries missing from the copied states: each one that failed to apply, and
+        the later entries of its group.
+        """
         for group, index in self._failing.items():
             for entries in self._batches(group, index):
                 yield from entries

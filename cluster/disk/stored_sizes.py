@@ -133,7 +133,9 @@ class StoredSizes:
             self.close()
 
     def close(self) -> None:
-        """Closes the state readers, and the folders of an unfinished count."""
+        """Closes the database connections and the open folders that measuring the stored bytes
+        uses.
+        """
         self._retired = None
         for reader in self._readers.values():
             reader.close()

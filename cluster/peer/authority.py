@@ -1,4 +1,5 @@
-"""Loads or derives the key of the cluster's CA, and signs for joining nodes and client listeners.
+"""Loads or derives the key of the cluster's CA, and signs the certificates of joining nodes and of
+the servers that clients connect to.
 
 Owns reading the key, deriving a CA from the secret that founding nodes share, signing what a
 joining node asks for, and certificates for listeners of clients.
@@ -132,7 +133,8 @@ def issue_listener_certificate(
     now: datetime.datetime,
     lifetime: datetime.timedelta = LISTENER_LIFETIME,
 ) -> Issued:
-    """Returns a certificate for servers only, for host names and IP addresses.
+    """Issues a TLS server certificate with a new key, signed by the cluster's CA, for the host
+    names and IP addresses that clients connect to.
 
     Raises ValueError when there is no host, or a host is neither a name nor an address, or is a
     node's name.

@@ -127,7 +127,8 @@ def make_authority(now: datetime.datetime) -> Issued:
 def authority_of_key(
     key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
 ) -> Issued:
-    """Creates the self-signed cluster CA for this key; `is_marked` adds SSH_DEFAULTS_MARK.
+    """Creates the self-signed cluster CA for this key; `is_marked` adds a comment
+    (SSH_DEFAULTS_MARK) that selects the cluster's SSH host keys and default algorithms.
 
     Its name follows from the key.
     """
@@ -382,7 +383,9 @@ def load_pair(
 def signer_of(
     certificate: x509.Certificate, authorities: Iterable[x509.Certificate]
 ) -> x509.Certificate | None:
-    """Returns the CA that signed a certificate; of an extended CA, the latest version."""
+    """Returns the CA certificate that signed `certificate`; if that CA was renewed, the version
+    that expires last.
+    """
     signers = (authority for authority in authorities if _signed_by(certificate, authority))
     return max(signers, key=lambda authority: authority.not_valid_after_utc, default=None)
 

@@ -53,6 +53,7 @@ class Keepalive:
     timeout_s: float = 2.0
 
     def options(self) -> Options:
+        """Returns these ping timings as gRPC channel options."""
         return [
             ("grpc.keepalive_time_ms", int(self.interval_s * 1000)),
             ("grpc.keepalive_timeout_ms", int(self.timeout_s * 1000)),
@@ -290,7 +291,11 @@ class PeerClients:
     async def rejoin(
         self, peer: PeerAddress, request: peer_pb2.RejoinRequest, timeout_s: float
     ) -> peer_pb2.RejoinResponse:
-        """Asks the peer to add this replica to its groups. Raises `grpc.aio.AioRpcError`."""
+        """Asks the peer to admit this node to the Raft groups again, as a new replica, after its
+        disk was emptied.
+
+        Raises `grpc.aio.AioRpcError`.
+        """
         call: Any = self.stub(peer).Rejoin(request, timeout=timeout_s)
         response: peer_pb2.RejoinResponse = await call
         return response
@@ -319,7 +324,10 @@ class PeerClients:
     async def verify(
         self, peer: PeerAddress, request: core_pb2.CoreVerifyRequest, timeout_s: float
     ) -> core_pb2.CoreNodeVerification:
-        """Starts or polls the peer's verification. Raises `grpc.aio.AioRpcError`."""
+        """Starts a scrub of the peer's packs and states, or polls its progress.
+
+        Raises `grpc.aio.AioRpcError`.
+        """
         call: Any = self.stub(peer).Verify(request, timeout=timeout_s)
         response: core_pb2.CoreNodeVerification = await call
         return response

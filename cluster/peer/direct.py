@@ -113,7 +113,7 @@ class DirectConnections:
             expected.arrived.cancel()
 
     async def close(self) -> None:
-        """Stops expecting connections."""
+        """Stops listening for the peers' direct TLS connections."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

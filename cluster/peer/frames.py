@@ -105,6 +105,7 @@ class FrameWriter(_End):
                 self._lose("lost", str(error))
 
     def stop(self) -> None:
+        """Closes the socket to the peer."""
         with self._lock:
             super().stop()
 

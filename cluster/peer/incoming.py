@@ -28,15 +28,22 @@ class RaftInbox(Protocol):
     `raft.host.RaftHost` implements it. All methods are thread-safe.
     """
 
-    def deliver(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None: ...
+    def deliver(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
+        """Queues an authenticated peer's messages for the Raft thread, in order."""
 
-    def peer_connected(self, replica_id: str) -> None: ...
+    def peer_connected(self, replica_id: str) -> None:
+        """Notifies the Raft groups that messages can now reach this replica."""
 
-    def peer_disconnected(self, replica_id: str) -> None: ...
+    def peer_disconnected(self, replica_id: str) -> None:
+        """Notifies the Raft groups that the connection to this replica and its messages in flight
+        are lost.
+        """
 
-    def serve(self, connection: Connection) -> None: ...
+    def serve(self, connection: Connection) -> None:
+        """Registers a peer's socket with the Raft thread's poller."""
 
-    def release(self, connection: Connection) -> None: ...
+    def release(self, connection: Connection) -> None:
+        """Removes a peer's socket from the Raft thread's poller, and closes it."""
 
 
 class Incoming:
@@ -85,7 +92,7 @@ class Incoming:
         return self._direct_problem if self._reader.cancelled() else self._reader.result()
 
     def cancel(self) -> None:
-        """Ends `read`."""
+        """Cancels the task that reads the peer's stream of Raft messages."""
         if self._reader is not None:
             self._reader.cancel()
 

@@ -32,7 +32,10 @@ class NarrowLinks:
         self._found: dict[str, tuple[int, float]] = {}  # the rate, and until when it counts
 
     def wrote(self, node: str, size_bytes: int, began: float, ended: float) -> None:
-        """Counts a write that has just ended. The time of overlapping writes counts once."""
+        """Adds one finished write of a file transfer to the estimate of the bandwidth to `node`.
+
+        The time of overlapping writes counts once.
+        """
         if size_bytes < _CHUNK_BYTES_MIN:
             return
         window = self._windows.setdefault(node, _Window(began))

@@ -42,19 +42,24 @@ class NodeHandler(Protocol):
     The core implements it.
     """
 
-    async def identify(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse: ...
+    async def identify(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
+        """Returns this node's identity and cluster to a peer."""
 
-    async def rejoin(self, request: peer_pb2.RejoinRequest) -> peer_pb2.RejoinResponse: ...
+    async def rejoin(self, request: peer_pb2.RejoinRequest) -> peer_pb2.RejoinResponse:
+        """Handles a member's request to return as a new replica, after its disk was emptied."""
 
     async def join(
         self, request: peer_pb2.JoinRequest, token_digest: bytes
-    ) -> peer_pb2.JoinResponse: ...
+    ) -> peer_pb2.JoinResponse:
+        """Handles a new node's request for a certificate, which a join token authorizes."""
 
-    async def get_status(self, request: core_pb2.CoreStatusRequest) -> core_pb2.CoreStatus: ...
+    async def get_status(self, request: core_pb2.CoreStatusRequest) -> core_pb2.CoreStatus:
+        """Returns this node's own status to a peer."""
 
     async def transfer_leader(
         self, request: core_pb2.CoreTransferRequest
-    ) -> core_pb2.CoreTransferResponse: ...
+    ) -> core_pb2.CoreTransferResponse:
+        """Hands over a group's leadership at a peer's request, if this node leads."""
 
 
 VerifyHandler = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNodeVerification]]
@@ -68,41 +73,54 @@ class PackHandler(Protocol):
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         enough: Callable[[], Awaitable[object]],
         sender: str,
-    ) -> peer_pb2.StagePackResponse: ...
+    ) -> peer_pb2.StagePackResponse:
+        """Receives a pack that a peer uploads, and stores it durably in quarantine."""
 
     async def serve_pull(
         self,
         request: peer_pb2.PullPackRequest,
         write: Callable[[peer_pb2.PullPackResponse], Awaitable[object]],
-    ) -> None: ...
+    ) -> None:
+        """Downloads a pack from the third node that the calling peer names, and reports progress
+        through `write`.
+        """
 
     async def keep_lfs_files(
         self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool
-    ) -> None: ...
+    ) -> None:
+        """Stores the request's LFS files durably on this node, and verifies them if they are
+        `from_peer`.
+        """
 
 
 class FetchHandler(Protocol):
     """Handles the peers' calls that fetch packs from this node; see cluster/packs/sender.py."""
 
-    async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]: ...
+    async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]:
+        """Returns the contents of several small packs that a peer requests."""
 
     async def serve_fetch(
         self,
         request: peer_pb2.FetchPackRequest,
         write: Callable[[peer_pb2.FetchPackResponse], Awaitable[object]],
-    ) -> None: ...
+    ) -> None:
+        """Streams a pack or LFS file to the peer that requests it."""
 
 
 class SnapshotHandler(Protocol):
     """Handles the peers' requests for Raft snapshots; see cluster/snapshot/sender.py."""
 
-    async def open(self, request: peer_pb2.OpenSnapshotRequest) -> peer_pb2.SnapshotManifest: ...
+    async def open(self, request: peer_pb2.OpenSnapshotRequest) -> peer_pb2.SnapshotManifest:
+        """Returns the manifest of a snapshot for a peer to download, and makes the snapshot if
+        needed.
+        """
 
     async def read(
         self,
         request: peer_pb2.ReadSnapshotRequest,
         write: Callable[[peer_pb2.ReadSnapshotResponse], Awaitable[None]],
-    ) -> None: ...
+    ) -> None:
+        """Streams a snapshot's database to a peer, from an offset."""
 
 
 class PeerServer:

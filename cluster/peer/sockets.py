@@ -1,4 +1,5 @@
-"""TCP sockets for a host with several addresses: a listener binds all, and a caller tries all.
+"""Opens TCP sockets for a host with several IP addresses: a server binds all of them, and a client
+tries all.
 
 Owns what `::` means to a listener: every address of the machine, IPv4 too. Each family has a socket
 of its own, so that callers are known by their plain addresses.

@@ -49,7 +49,9 @@ class LinkStability:
             self._reset(boot_nonce)
 
     def note_break(self, direction: Literal["incoming", "outgoing"]) -> None:
-        """Counts a stream that has ended."""
+        """Counts a broken connection to or from the peer, and marks the link as unstable if that
+        happens often.
+        """
         self._breaks[direction].add()
         if self.is_unstable or len(self._breaks[direction]) >= UNSTABLE_BREAKS:
             self._unstable_until = time.monotonic() + WINDOW_S

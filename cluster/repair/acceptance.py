@@ -94,8 +94,8 @@ class Draft:
 
 @contextlib.contextmanager
 def drafted(data_dir: Path) -> Iterator[list[Draft]]:
-    """Salvages each state that is damaged or unconfirmed into a draft, and deletes the unused
-    drafts after the block.
+    """Yields a salvaged copy of each of a stopped node's states that is damaged or that no majority
+    has confirmed, and deletes the unused copies after the `with` block.
 
     Raises DamagedState if a state cannot be saved, and FailingEntry if the journal fails on a sound
     one; also FatalError, OSError, sqlite3.Error.

@@ -45,8 +45,8 @@ class Comparisons:
         self._ask_at = 0.0
 
     async def follow(self, heard: Sequence[Peer]) -> None:
-        """Compares with the checksums in the peers' periodic statuses, and requests more detail if
-        in doubt.
+        """Compares this replica's state checksum with those in the peers' periodic statuses, and
+        asks for their full lists of recent checksums if in doubt.
         """
         replica = self._replica
         found = self._compare(heard, self._totals_back_to(heard))

@@ -49,12 +49,14 @@ class Repair(msgspec.Struct):
 
     @property
     def is_recent(self) -> bool:
-        """Whether it was less than a week ago."""
+        """Whether the state was repaired less than a week ago."""
         return abs(time.time() * 1000 - self.time_ms) < _REMEMBERED_MS
 
 
 class DamageRecord(msgspec.Struct):
-    """The content of `damage.json`."""
+    """The corruption currently known in a group's state, and its last repair, as saved in
+    `damage.json`.
+    """
 
     damage: Damage | None = None
     repair: Repair | None = None
@@ -62,7 +64,10 @@ class DamageRecord(msgspec.Struct):
 
 
 def read_record(layout: GroupLayout) -> DamageRecord:
-    """Returns a group's record. A damaged one counts as empty: the checks find damage again."""
+    """Reads a group's `damage.json`, which records its state's corruption and last repair.
+
+    A damaged one counts as empty: the checks find damage again.
+    """
     try:
         return msgspec.convert(decode_checked(_path(layout).read_bytes()), DamageRecord)
     except FileNotFoundError:
@@ -75,7 +80,10 @@ def read_record(layout: GroupLayout) -> DamageRecord:
 
 
 def save_record(layout: GroupLayout, record: DamageRecord) -> bool:
-    """Saves a record durably. On a full disk it returns False, so that the node keeps voting."""
+    """Durably writes a group's `damage.json`, which records its state's corruption and last repair.
+
+    On a full disk it returns False, so that the node keeps voting.
+    """
     try:
         write_durably(_path(layout), encode_checked(msgspec.to_builtins(record)))
     except OSError as error:

@@ -110,7 +110,8 @@ class Recounts:
         await ask_all(endings, _HASH_TIMEOUT_S)
 
     async def take_step(self, request: Recount) -> Recount:
-        """Runs one step of a recount on this replica: halt, hash, or act on the verdict.
+        """Runs one step of the voters' joint rehashing of their rows on this replica: halts apply,
+        hashes the rows, or acts on the verdict.
 
         Raises Unavailable.
         """

@@ -84,6 +84,7 @@ class Replica:
 
     @property
     def store(self) -> StateStore:
+        """The group's current state database, which a snapshot may replace."""
         return self._stores[self.group]
 
     @property
@@ -95,6 +96,7 @@ class Replica:
 
     @property
     def damage(self) -> Damage | None:
+        """The corruption recorded for this group's state; None if there is none."""
         return self.record.damage
 
     @property
@@ -125,7 +127,9 @@ class Replica:
         return {replica.node for replica in replicas if replica.votes}
 
     async def use_store[T](self, action: Callable[[StateStore], T]) -> T:
-        """Runs a blocking method of the store in a thread."""
+        """Calls the blocking `action` with the group's state database, in a thread, while no
+        snapshot can replace that database.
+        """
         async with self._lock:
             return await asyncio.to_thread(action, self.store)
 
@@ -133,7 +137,7 @@ class Replica:
         self, epoch: tuple[int, int], finding: str, outvoted_by: Sequence[str] = ()
     ) -> None:
         """Durably marks the state as damaged, unless the state or its checksums were replaced since
-        `epoch`.
+        the check began, at the version `epoch`.
         """
         async with self._lock:
             if self.damage is not None or epoch != self.epoch:
@@ -149,8 +153,8 @@ class Replica:
         await self.save()
 
     async def clear_damage_after_check(self, epoch: tuple[int, int]) -> None:
-        """Clears the damage mark after a successful full check in this `epoch`, and records that as
-        a repair.
+        """Clears the state's damage mark after it has passed a full integrity check, unless it was
+        replaced since the version `epoch`, and records that as a repair.
 
         Apply may have used a wrong value meanwhile, so the voters must confirm the state again.
         """
@@ -186,7 +190,7 @@ class Replica:
         self._set_reluctance()
 
     async def save(self) -> None:
-        """Saves the record."""
+        """Writes the record of this state's corruption and last repair to `damage.json`."""
         await asyncio.to_thread(save_record, self.layout, self.record)
 
     async def set_in_service(self, is_in_service: bool) -> None:
@@ -201,7 +205,9 @@ class Replica:
             self.apply.release(self.group, "repair")
 
     def describe(self, *, all_totals: bool) -> core_pb2.CoreState:
-        """Returns the report for the other members and for health."""
+        """Returns this state's checksums, damage and repair progress, for the other members and for
+        the health report.
+        """
         report = describe_state(self.group, self.record, self.store)
         report.repairing = self.is_repairing
         report.lacks_source = self.lacks_source

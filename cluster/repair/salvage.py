@@ -46,7 +46,9 @@ class Loss(NamedTuple):
 
     @property
     def missing_percent(self) -> int:
-        """How much of the range's rows is gone, by size and rounded down."""
+        """The percentage of the damaged key range's rows that could not be salvaged, by size and
+        rounded down.
+        """
         missing = self.expected_bytes - self.copied_bytes
         return 100 * missing // self.expected_bytes if missing > 0 else 0
 
@@ -92,7 +94,11 @@ class Salvage:
             self.head = read_head(damaged)
 
     def copy(self, group: int) -> None:
-        """Copies the rows, and leaves a transaction open. Raises DamagedState, sqlite3.Error."""
+        """Copies the damaged state's readable rows into the new database, and leaves a transaction
+        open there.
+
+        Raises DamagedState, sqlite3.Error.
+        """
         initialize(self._target, group)
         self._target.execute("BEGIN")
         migrate(self._target, format_of(self._damaged))

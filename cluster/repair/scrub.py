@@ -59,7 +59,9 @@ class StateScrub:
         self.is_busy = False  # a requested pass has not finished
 
     def request(self) -> None:
-        """Starts a check of everything, at full speed."""
+        """Starts a check of all the state's row checksums and of its SQLite structure, at full
+        speed.
+        """
         self.is_busy = True
         self._asked.set()
 

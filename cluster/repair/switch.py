@@ -69,7 +69,11 @@ _DIFFERING_REFS = """
 
 
 def finish_repair(layout: GroupLayout) -> None:
-    """Installs the staged snapshot, if there is one, and updates the record. Raises FatalError."""
+    """Replaces a damaged state with the snapshot that was downloaded for it, if there is one, and
+    updates `damage.json`.
+
+    Raises FatalError.
+    """
     record = read_record(layout)
     if (damage := record.damage) is not None:
         if damage.is_staged and damage.generation == current_generation(layout):

@@ -83,7 +83,9 @@ class RepairWithoutRaft:
         self._progress = core_pb2.CoreState()
 
     def describe(self) -> list[core_pb2.CoreState]:
-        """Returns the reports on this node's states."""
+        """Returns the damage and repair progress of this node's states, for its status while Raft
+        is not running.
+        """
         reports = {
             group: describe_state(group, record, self._stores.get(group))
             for group, record in self._records.items()

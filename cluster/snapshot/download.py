@@ -108,8 +108,12 @@ class SnapshotDownload:
     async def staged(
         self, group: int, sources: Sequence[PeerAddress], index_min: int
     ) -> AsyncIterator[Downloaded]:
-        """Downloads the first source's snapshot, with packs from any source. Until the block ends,
-        the sender keeps its log, and the sweep keeps the packs. Raises QuorepoError."""
+        """Downloads a snapshot at `index_min` or later from the first peer in `sources`, and its
+        packs from any of them, and yields it ready to install.
+
+        Until the block ends, the sender keeps its log, and the sweep keeps the packs. Raises
+        QuorepoError.
+        """
         await self._check_space(0)
         manifest = await self._open(sources[0], group, index_min)
         staged = await self._files.write(StagedSnapshot.begin, self._layouts[group], manifest)

@@ -134,6 +134,9 @@ class SnapshotReceiver(SnapshotDownload):
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
     ) -> None:
+        """Starts downloading a snapshot at `index_min` or later, because the leader no longer has
+        the entries that this replica needs.
+        """
         offer = _Offer(index_min, configuration, leader)
         with contextlib.suppress(RuntimeError):  # the loop is closed: the node is stopping
             self._loop.call_soon_threadsafe(self._start, group, offer)

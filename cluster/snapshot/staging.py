@@ -206,8 +206,8 @@ class StagedSnapshot:
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error
 
     def activate(self, lost: Container[bytes] = ()) -> None:
-        """Activates the snapshot: moves its packs into their repositories, and installs its
-        database as the next generation.
+        """Installs the downloaded snapshot: moves its packs into their repositories, and makes its
+        database the group's active state file (the next generation).
 
         Nothing is applied meanwhile, and the store of the generation before is closed. `lost`:
         packs that no node has.

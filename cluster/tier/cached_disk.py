@@ -1,5 +1,5 @@
-"""What loading from the tier and eviction share: the local disk, leases on files in use, and the
-object stores.
+"""Holds what loading from the tier and eviction both use: the local disk, the object stores, and
+the timed protections (leases) that keep files in use from being evicted.
 
 For the core's event loop.
 """
@@ -79,7 +79,9 @@ class Stores(Protocol):
         """Checks the tier's id and keys, and registers this cluster there (rule S4)."""
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        """Records the cluster's epoch and number of stored files in the tier (rule D5)."""
+        """Records in the tier how far the cluster has advanced, so that an outdated clone of the
+        cluster deletes nothing (rule D5).
+        """
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
         """Returns whether the tier has a copy that is not marked as damaged or expired; with
@@ -98,7 +100,9 @@ class Stores(Protocol):
         """
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
-        """Downloads a file like `download`, but from the backup archive."""
+        """Downloads and verifies a pack or LFS file from the backup archive instead of the tier;
+        does not fsync.
+        """
 
 
 class Leases:
@@ -127,8 +131,8 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Records a use of these repositories or LFS files, and returns those that were not used in
-        the last lease period.
+        """Records a use of these repositories or LFS files, and returns those for which no use was
+        counted in the last `LEASE_S` seconds.
 
         The requests of one clone are one use, but a lease that never lapses is many.
         """
@@ -138,8 +142,8 @@ class Leases:
         return new
 
     def is_valid(self, unit: Unit, generation: int) -> bool:
-        """Returns whether a repository or LFS file has an unexpired lease from this state
-        generation.
+        """Returns whether a repository or LFS file is still protected from eviction, by a lease
+        that was granted under this version (`generation`) of the state file.
 
         An older lease does not count, because a snapshot can add packs that are evicted.
         """
@@ -151,8 +155,8 @@ class Leases:
         return unit in self._pins or self._ends.get(unit, (0.0, 0))[0] > time.monotonic()
 
     def end(self, unit: Unit, asked_at: float) -> None:
-        """Revokes a lease, unless it was granted after `asked_at`, because a newer request relies
-        on that one.
+        """Ends a repository's or LFS file's protection from eviction, unless it was granted after
+        `asked_at`, because a newer request relies on that one.
         """
         if self._granted_at.get(unit, asked_at) <= asked_at:
             self._ends.pop(unit, None)
@@ -197,13 +201,16 @@ class CachedDisk:
 
     @property
     def stores(self) -> Stores:
+        """The object stores of the tier and the backup; raises StoreFails on a node without
+        tier.url.
+        """
         if self._stores is None:
             raise StoreFails("this node has no tier.url")
         return self._stores
 
     @property
     def generation(self) -> int:
-        """The generation of the group's active state file."""
+        """The number of the group's active state file, which rises when a snapshot replaces it."""
         return self._disk.stores[self.group].generation
 
     def sync_state(self) -> None:
@@ -222,7 +229,9 @@ class CachedDisk:
         return max(lacking, 1) if space.low() else lacking  # inodes may be short
 
     def lease_s(self) -> float:
-        """Returns the duration of a new lease, which is shorter while disk space is low."""
+        """Returns for how many seconds a file that is used now is protected from eviction, which is
+        shorter while disk space is low.
+        """
         return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
 
     def use_mark(self, unit: Unit) -> Path:

@@ -63,8 +63,8 @@ class Check:
         self._listed = functools.lru_cache(maxsize=2)(self._list)
 
     def step(self) -> bool:
-        """Checks the next page of files against the tier's listing; the last step verifies the
-        bytes of a sample.
+        """Checks that the tier lists the next page of files that the state records as stored; the
+        last step verifies the bytes of a sample.
 
         Returns whether more is left.
 
@@ -178,7 +178,8 @@ class Check:
 def update_lost_file_holders(
     state: sqlite3.Connection, lost: Lost, names: Sequence[bytes]
 ) -> set[bytes]:
-    """Updates which repositories refer to each lost file, and forgets those that none refers to.
+    """Updates in `lost` which repositories refer to each of these files that the tier has lost, and
+    forgets the files that none refers to.
 
     Returns the files that another repository has got, because a push may have brought the same
     bytes. Asks no store.

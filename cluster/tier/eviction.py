@@ -117,7 +117,11 @@ class Evictor:
         return self._disk.lacking_bytes() + awaited
 
     async def evict_now(self, repository_id: str) -> core_pb2.CoreEvictResponse:
-        """Evicts a repository's packs and LFS files, whatever their leases. Raises Unavailable."""
+        """Evicts a repository's packs and LFS files at an operator's request, however recently they
+        were used.
+
+        Raises Unavailable.
+        """
         asked_at = time.monotonic()
         oids = await self._disk.read(functools.partial(_lfs_oids, repository_id))
         units: list[Unit] = [repository_id, *oids]

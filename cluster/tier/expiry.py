@@ -48,13 +48,16 @@ class Unneeded:
     leftovers: list[str]  # unfinished uploads, old roll calls and old positions
 
     def size_bytes(self, names: Iterable[bytes]) -> int:
+        """Returns the bytes that all copies of these files take in the tier."""
         copies = (pieces for name in names for pieces in self.files[name].values())
         return sum(piece.size_bytes for pieces in copies for piece in pieces)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OwnCluster:
-    """The cluster on whose behalf `tier expire` runs: its id, position and running nodes."""
+    """The cluster on whose behalf `tier expire` runs: its id, how far it has advanced in the tier,
+    and its running nodes.
+    """
 
     cluster_id: str
     position: Callable[[], Position]  # includes all that was acknowledged before the call
@@ -164,8 +167,8 @@ class Expiry:
         store.bucket.delete(f"{CLUSTERS}/{other}")
 
     def refuse_running(self, other: str = "") -> None:
-        """Raises Rejected if a node of the cluster `other` is running, as shown by a roll call
-        through the store (rule D6).
+        """Raises Rejected if a node of the cluster `other` is running, as shown by its answer to a
+        query object written into the tier (a roll call, rule D6).
 
         By default, any other cluster counts. A roll call that nobody answered is not repeated.
         """

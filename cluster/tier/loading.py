@@ -1,5 +1,5 @@
-"""Downloads evicted files back to the disk, and leases them against eviction (DESIGN.md, rules L1
-to L3).
+"""Downloads evicted files back to the disk, and protects them from eviction for a time with a lease
+(DESIGN.md, rules L1 to L3).
 
 A pack is linked from a repository that has it. Otherwise a file comes from the tier, and if that
 fails from the archive or a peer. A file that is not stored is the business of the repair.
@@ -77,7 +77,8 @@ class _Load:
 
 
 class Loader:
-    """Brings evicted packs and LFS files back to this disk, and leases them while they are used.
+    """Brings evicted packs and LFS files back to this disk, and protects them from eviction while
+    they are used.
 
     It runs in the core's event loop.
     """
@@ -120,7 +121,9 @@ class Loader:
         return core_pb2.LoadResponse(loaded_bytes=load.loaded_bytes(), total_bytes=load.total_bytes)
 
     def renew(self, request: core_pb2.RenewLeasesRequest) -> core_pb2.RenewLeasesResponse:
-        """Extends the leases of the files in use, and reports those that were already lost."""
+        """Extends the protection from eviction of the repositories and LFS files in use, and
+        reports those whose protection has already lapsed.
+        """
         disk, seconds = self._disk, self._disk.lease_s()
         units: list[Unit] = [*request.repository_ids, *request.lfs_oids]
         lost = {unit for unit in units if not disk.leases.is_valid(unit, disk.generation)}
@@ -194,6 +197,7 @@ class Loader:
                     return
 
     async def close(self) -> None:
+        """Cancels the running downloads, and the repairs of the tier's copies."""
         tasks = [*(task for _, task in self._running.values()), *self._healing]
         for task in tasks:
             task.cancel()

@@ -1,4 +1,8 @@
-"""A node's access to the tier, and to the archive behind it. Every method blocks."""
+"""Gives a node access to the tier, and to the backup archive, which holds a second copy of the
+tier's files.
+
+Every method blocks.
+"""
 
 from __future__ import annotations
 
@@ -56,10 +60,12 @@ class TierAndArchive:
 
     @functools.cached_property
     def tier(self) -> TierStore:
+        """The object store at tier.url."""
         return TierStore.open(self._tier_section.url, self._tier_section.key_file)
 
     @functools.cached_property
     def archive(self) -> Archive | None:
+        """The backup archive at backup.url; None if none is configured."""
         section = self._backup_section
         return Archive.open(section.url, section.key_file) if section.url else None
 
@@ -144,11 +150,16 @@ class TierAndArchive:
                 )
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        """Records the cluster's epoch and number of stored files in the tier."""
+        """Records in the tier how far the cluster has advanced, so that an outdated clone of the
+        cluster deletes nothing.
+        """
         with redacting_errors():
             self._tier.note_position(cluster_id, position_of(tier))
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
+        """Returns whether the tier has a complete, usable copy of a pack or LFS file; with `read`,
+        also verifies its bytes.
+        """
         with redacting_errors():
             return self._tier.has_copy(Blob.of_pack(file), read=read)
 
@@ -161,6 +172,7 @@ class TierAndArchive:
         return is_healed
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
+        """Downloads and verifies a pack or LFS file from the tier; does not fsync."""
         with redacting_errors():
             try:
                 _download(self._tier, file, targets)
@@ -169,6 +181,7 @@ class TierAndArchive:
                 raise
 
     def download_backup(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
+        """Downloads and verifies a pack or LFS file from the backup archive; does not fsync."""
         if not self._backup_section.url:
             raise BadCopy("there is no backup")
         with redacting_errors("backup"):
@@ -180,8 +193,8 @@ class TierAndArchive:
 
 
 def position_of(tier: Tier) -> Position:
-    """Returns the tier's epoch and number of stored files, by which an outdated cluster is
-    detected.
+    """Returns the two counters by which an outdated clone of a cluster is detected: the tier's
+    epoch, which rises before each deletion there, and its number of stored files.
     """
     return Position(tier.epoch, tier.stored_files)
 

@@ -67,8 +67,12 @@ def next_batch(connection: sqlite3.Connection, waiting: Iterable[log_pb2.PackAdd
 
 
 def store(batch: Batch, stores: Stores, layout: GroupLayout, cluster_id: str) -> log_pb2.Stored:
-    """Uploads a batch, and returns the command to propose. That omits a file that a store did not
-    take, that this disk lost, or that a replacement just removed. Raises StoreFails."""
+    """Uploads a batch of files to the tier and any backup, and returns the log command that records
+    them as stored.
+
+    That omits a file that a store did not take, that this disk lost, or that a replacement just
+    removed. Raises StoreFails.
+    """
     tier = batch.tier
     stores.check(tier.tier_id, cluster_id)
     files = [
@@ -104,7 +108,11 @@ class Storer:
         return log_pb2.EnableTier(tier_id=tier_id)
 
     async def store(self, repository_id: str) -> log_pb2.Stored:
-        """Uploads a repository's next batch; returns the command to propose. Raises StoreFails."""
+        """Uploads a repository's next batch of waiting files to the tier, and returns the log
+        command that records them as stored.
+
+        Raises StoreFails.
+        """
         disk = self._disk
         batch = await disk.read(lambda state: next_batch(state, backlog_of(state, repository_id)))
         deadline = time.monotonic() + _CLAIM_WAIT_S

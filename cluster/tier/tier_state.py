@@ -47,8 +47,11 @@ class TierState:
         self._called_at = time.monotonic()
 
     def note_failed_load(self, answer: core_pb2.LoadResponse) -> None:
-        """Records a failed load. Lost files become suspects, which the archiver reports, because it
-        also sees when they are back."""
+        """Records a failed download of evicted files, for the health report.
+
+        Lost files become suspects, which the archiver reports, because it also sees when they are
+        back.
+        """
         status, now_ms = self._status, time.time_ns() // 1_000_000
         if not answer.lost_names:
             status.load_problem, status.load_failed_ms = answer.problem, now_ms

@@ -49,7 +49,8 @@ class _Role(NamedTuple):
 
 
 class TierTasks:
-    """Runs the tier's background tasks: uploads, checks and answers to roll calls.
+    """Runs the tier's background tasks: uploads files, checks the stored ones, and answers the
+    queries by which `tier expire` finds running nodes.
 
     Each task is a step that returns whether it has more to do at once.
     """
@@ -89,8 +90,11 @@ class TierTasks:
             time.sleep(_TICK_S)
 
     def tick(self) -> None:
-        """Refreshes this node's role, wakes the threads, and reports to the core if due. On an idle
-        node this costs one call, and no thread reads the state."""
+        """Refreshes whether this node leads and may use the tier, wakes the tier's threads, and
+        reports to the core if due.
+
+        On an idle node this costs one call, and no thread reads the state.
+        """
         self.threads.attempt("tier look", self._update_role)
         self.threads.wake()
         report = self.report()
@@ -113,8 +117,8 @@ class TierTasks:
         self._role = tier and _Role(tier, status.cluster_id, own.term * (own.role == "leader"))
 
     def answer(self) -> bool:
-        """Reports through the store that this node is running (rule D6), even without a majority or
-        an answer from the archive.
+        """Answers each query object in the tier by writing that this node is running (rule D6),
+        even without a majority or an answer from the archive.
         """
         if (cluster_id := self._answers_for) and time.monotonic() >= self._answer_due_at:
             with redacting_errors():
@@ -172,8 +176,11 @@ class TierTasks:
         return self._uploader.step(role.cluster_id, self._lowest_limit)
 
     def check(self) -> bool:
-        """Does one step of the leader's check of the tier; returns whether more is left. A check
-        starts each day, and in each new term or epoch: a recovery or an expiry may have left gaps.
+        """Checks the next page of stored files against the tier and repairs bad copies, if this
+        node leads and a check is due or running; returns whether more is left.
+
+        A check starts each day, and in each new term or epoch: a recovery or an expiry may have
+        left gaps.
         """
         if role := self._role:
             self._follow_losses(role)

@@ -37,7 +37,7 @@ class Uploader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no upload is uncommitted, postponed or stuck."""
+        """Whether no upload to the tier is postponed, stuck, or still to be recorded in the log."""
         return not (self._uncommitted or self._postponed or self.stuck)
 
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:

@@ -85,7 +85,10 @@ class Archive:
             yield from self.bucket.listing(folder)
 
     def refuse_tier(self) -> None:
-        """Raises ArchiveUnusable if the store holds a tier. A tier's blobs have the same names."""
+        """Raises ArchiveUnusable if the backup's URL points to a cluster's tier by mistake.
+
+        A tier's blobs have the same names.
+        """
         if self.bucket.exists(TIER_ID):
             raise ArchiveUnusable(
                 f"{self.bucket.url.location} is a cluster's tier, so it cannot hold a backup",

@@ -73,6 +73,7 @@ class ArchivedLog:
 
     @property
     def folder(self) -> str:
+        """The folder in the archive that holds this timeline's log of this group."""
         return f"log/{self.timeline}/{self.group}"
 
     @property
@@ -81,6 +82,7 @@ class ArchivedLog:
         return f"{self.folder}/cut"
 
     def segment_name(self, first_index: int) -> str:
+        """Returns the object name of the log segment that begins at this index."""
         return f"{self.folder}/segments/{first_index // _ENTRIES_PER_FOLDER:015}/{first_index:020}"
 
     def base_name(self, stamp: Stamp) -> str:
@@ -169,6 +171,7 @@ class ArchivedLog:
         return (one.name.rpartition("/")[2] for one in listed)
 
     def entries(self, segment: archive_pb2.Segment) -> list[Entry]:
+        """Converts an archived log segment to Raft entries."""
         return [
             Entry(self.group, index, one.term, one.time_ms, cast(EntryKind, one.kind), one.data)
             for index, one in enumerate(segment.entries, segment.first_index)

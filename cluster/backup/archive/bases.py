@@ -1,5 +1,5 @@
-"""Writes a state snapshot (a base) to the archive: first the missing packs, then state and catalog,
-then its metadata.
+"""Writes a state snapshot (a base) to the archive: first the packs that the archive lacks, then the
+database and an index of its packs' locations (the catalog), then its metadata.
 
 A base counts only on objects that are listed and have no mark. So it also closes a gap in the log,
 and heals an archive that lost objects.

@@ -1,4 +1,5 @@
-"""Blobs: large files in the archive, named by their digest.
+"""Uploads and downloads the archive's large files, such as packs, which are named by their digest
+and called blobs here.
 
 A blob is a pack with its index behind it, an LFS file, or a file of a base. It is stored in pieces,
 `<kind>/<2 hex>/<digest>.<copy>.<piece>`, because a conditional write must fit into one request. So
@@ -41,49 +42,59 @@ class Blob:
 
     @classmethod
     def of_pack(cls, pack: log_pb2.PackAddition) -> Blob:
+        """Returns the digests and sizes under which a pack with its index, or an LFS file, is
+        archived.
+        """
         if oid := lfs_oid(pack.digest):
             return cls(LFS, ((oid, pack.pack_bytes),))
         return cls(PACKS, ((pack.digest, pack.pack_bytes), (pack.index_digest, pack.index_bytes)))
 
     @classmethod
     def of_base(cls, file: archive_pb2.BaseFile) -> Blob:
-        """Describes the state or catalog file of a snapshot (a base) as a blob."""
+        """Returns the digest and size under which a state snapshot's file is archived."""
         return cls(STATES, ((file.digest, file.size_bytes),))
 
     @property
     def name(self) -> str:
-        """The prefix of the object names of the blob's copies."""
+        """The prefix of all object names of this archived file: `<kind>/<2 hex>/<digest>`."""
         digest = self.files[0][0].hex()
         return f"{self.kind}/{digest[:2]}/{digest}"
 
     @property
     def size_bytes(self) -> int:
+        """The size of the archived file; for a pack, including its index."""
         return sum(size for _, size in self.files)
 
     def copy_names(self) -> Iterator[str]:
-        """Yields the names of the blob's copies 0, 1, 2 and so on. A mark applies to one copy."""
+        """Yields the names for this file's first upload to the archive and for each upload that
+        replaces it: `<name>.0`, `<name>.1` and so on.
+
+        A mark applies to one copy.
+        """
         return (f"{self.name}.{number}" for number in itertools.count())
 
     def current_copy(self, marks: Container[str]) -> str:
-        """Returns the name of the blob's first copy that is not marked as unreliable, which writers
-        use.
+        """Returns the name of this archived file's first copy that is not among `marks`, the
+        damaged, expired or purged copies; writers use that one.
         """
         return next(name for name in self.copy_names() if name not in marks)
 
     def pieces(self, copy: str) -> list[str]:
-        """Returns the names of the fixed-size objects (pieces) into which a copy is split."""
+        """Returns the names of the fixed-size objects (pieces) into which one copy of this archived
+        file is split.
+        """
         return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]
 
     def derived_piece(self, copy: str) -> str:
-        """Returns the name of a copy's optional last object, which holds files computed from a
-        large pack, such as its commit graph.
+        """Returns the name of the optional object, stored after a large pack in the archive, that
+        holds files computed from the pack, such as its commit graph.
         """
         return f"{copy}.{len(self.pieces(copy))}"
 
 
 def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
-    """Returns the name of the blob's first copy not marked as unreliable, and the numbers of its
-    pieces that are not uploaded.
+    """Returns what is left to upload of a large file: the name of its first archived copy not
+    marked as unreliable, and the numbers of that copy's missing pieces.
     """
     # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
     # looks both whole and unmarked.
@@ -93,7 +104,8 @@ def lacking_pieces(archive: Archive, blob: Blob) -> tuple[str, list[int]]:
 
 
 def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
-    """Uploads a large file in pieces, skipping those that its first usable copy already has.
+    """Uploads a large file to the archive in fixed-size pieces, skipping those that an earlier
+    upload has stored in a copy not marked as unreliable.
 
     `places` are where this disk may have the blob's files. Returns False if the archive lacks the
     blob and no place has the right bytes.
@@ -117,7 +129,8 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
 
 
 def copy_blob(source: Archive, target: Archive, blob: Blob) -> bool:
-    """Copies a blob from one store to another, without using the disk.
+    """Copies a large file, such as a pack, from one object store to another, without using the
+    disk.
 
     Returns False if both lack the blob.
     """
@@ -147,7 +160,10 @@ def copy_blob(source: Archive, target: Archive, blob: Blob) -> bool:
 def upload_packs(
     archive: Archive, packs: Sequence[tuple[str, log_pb2.PackAddition]], places: PackLocator
 ) -> list[tuple[str, bytes]]:
-    """Uploads each pack of a repository. Returns those that neither disk nor archive has."""
+    """Uploads packs, given as (repository id, pack), to the archive.
+
+    Returns those that neither disk nor archive has.
+    """
 
     def lost(item: tuple[str, log_pb2.PackAddition]) -> tuple[str, bytes] | None:
         key = item[0], item[1].digest
@@ -165,7 +181,7 @@ def by_size[A, B](
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
-    """Returns whether the files at `paths` exist and have the blob's content."""
+    """Returns whether the local files at `paths` exist and have the SHA-256 digests in `blob`."""
     with _opened(blob, [paths]) as files:
         return bool(files)
 
@@ -198,7 +214,8 @@ def _read_piece(blob: Blob, files: Sequence[BinaryIO], offset: int) -> bytes:
 
 
 def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
-    """Downloads the blob's files from the first intact copy, and returns that copy's name.
+    """Downloads a large file, or a pack and its index, from the first intact copy in the archive,
+    and returns that copy's name.
 
     Raises ArchiveDamaged if no copy is sound.
     """
@@ -221,7 +238,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
 
 
 def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
-    """Downloads a copy, and returns whether it matches the blob's digests."""
+    """Downloads one archived copy of a large file, and returns whether its digests match."""
     pieces = parallel_map(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
     coming, rest = (piece or b"" for piece in pieces), memoryview(b"")
     try:
@@ -239,7 +256,7 @@ def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
 
 
 def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
-    """Yields the names of the copies that may exist."""
+    """Yields the names under which the archive may have a copy of a large file."""
     first = next(blob.copy_names())
     yield first  # almost always the only copy
     listed = archive.bucket.listing(blob.name.rpartition("/")[0], after=blob.name)
@@ -250,7 +267,8 @@ def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
 def write_checked(
     blob: Blob, chunks: Iterable[bytes | memoryview], targets: Sequence[Path]
 ) -> None:
-    """Writes `chunks` to the blob's files and verifies their digests; does not fsync.
+    """Writes downloaded `chunks` to the files `targets`, and verifies them against the digests in
+    `blob`; does not fsync.
 
     A file gets its name only if its digest is right.
 

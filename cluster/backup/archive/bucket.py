@@ -267,7 +267,11 @@ class Bucket:
             self._store = LocalStore(root) if root else self._connect(timeout_s)
 
     def check_writer(self) -> None:
-        """Raises ArchiveRefused if this process must not write to the folder. It writes nothing."""
+        """Raises ArchiveRefused if the store is a folder that this process must not write to, for
+        example because it is no longer mounted.
+
+        It writes nothing.
+        """
         if self._folder:
             with self._doing("write to"):
                 self._folder.check_writer()
@@ -519,7 +523,9 @@ class SharedFolder:
         self._mount = next(filter(os.path.ismount, (real, *real.parents)))
 
     def check_writer(self) -> None:
-        """Raises ArchiveRefused or OSError if the nodes would not find or read a new file."""
+        """Raises ArchiveRefused or OSError if the nodes could not read what this process writes to
+        the folder, for example because it is unmounted or belongs to another user.
+        """
         attempt = f"cannot write to {self.root.as_uri()}"
         if sys.platform == "win32":
             why = "Windows can neither sync a folder nor give files to the nodes' user"

@@ -1,4 +1,4 @@
-"""The catalog: where the archive has each pack of a group.
+"""An SQLite index (the catalog) of where the backup archive keeps each pack of a group.
 
 A pack is a blob, lies in a segment, or was merged from parts that the catalog knows. Every base has
 a catalog for its packs, and the later segments add to it. Its facts hold in every timeline.
@@ -29,7 +29,7 @@ CREATE TABLE IF NOT EXISTS merges (digest BLOB PRIMARY KEY, parts BLOB NOT NULL)
 
 
 class Source(NamedTuple):
-    """The location of a pack in the backup archive: a blob of its own, or a log segment."""
+    """The location of a pack in the backup archive: its own objects, or a log segment."""
 
     pack: log_pb2.PackAddition
     timeline: int = 0
@@ -50,7 +50,10 @@ class Catalog:
         self._connection.executescript(_SCHEMA)
 
     def close(self) -> None:
-        """Commits and closes the catalog. May be called again."""
+        """Commits and closes the SQLite file that indexes the archived packs.
+
+        May be called again.
+        """
         if not self._is_closed:
             self._is_closed = True
             self._connection.commit()
@@ -67,7 +70,7 @@ class Catalog:
                 self.add(Source(archived.pack, timeline, segment.first_index))
 
     def add(self, source: Source) -> None:
-        """Records where the archive holds a pack, replacing any earlier source."""
+        """Records where the archive holds a pack, replacing any earlier location."""
         pack = log_pb2.PackAddition()
         pack.CopyFrom(source.pack)
         pack.encoding, pack.pack, pack.index = log_pb2.PACK_ENCODING_FILE, b"", b""

@@ -1,4 +1,5 @@
-"""Archives a large pack's derived files, such as its commit graph, after the pack's blob.
+"""Archives the files computed from a large pack, such as its commit graph, in one extra object next
+to the pack.
 
 Without them, the first clone after a restore reads every tree of the pack. They decide nothing
 about a restore: a node derives what is missing. An expiry and a purge remove the piece with the
@@ -54,7 +55,9 @@ def fetch_derived(archive: Archive, name: str, folder: Path, digest: bytes) -> N
 
 
 def link_derived(folder: Path, pack_path: Path, digest: bytes, copies: Path) -> None:
-    """Puts the files that were fetched into `folder` where readers of the pack look for them."""
+    """Links the downloaded files that were computed from a pack, such as its commit graph, from
+    `folder` to where readers of the pack look for them.
+    """
     for kind in DERIVED_KINDS:
         with contextlib.suppress(FileNotFoundError, FileExistsError, CopyFailed):
             target = derived_path(pack_path, digest, kind)

@@ -1,4 +1,5 @@
-"""The files that a state needs: its packs, and its LFS files as another kind of pack.
+"""Lists the packs and LFS files that a group's state refers to, and that a backup must therefore
+hold.
 
 The archive describes an LFS file as a pack without an index. Its digest is the `lfs_name`, so no
 record, catalog or set can take it for a pack with the same bytes.

@@ -61,7 +61,10 @@ class Moment:
 
     @classmethod
     def at(cls, time: datetime) -> Moment:
-        """Converts a time to a moment. Rounds down, so that no later entry is included."""
+        """Returns the restore point that includes all log entries up to `time`.
+
+        Rounds down, so that no later entry is included.
+        """
         return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
     def includes(self, index: int, time_ms: int) -> bool:
@@ -91,6 +94,7 @@ class Rebuilt:
 
     @property
     def position(self) -> Position:
+        """The last log entry that the rebuilt state has applied."""
         return load_position(self.state)
 
     def close(self) -> None:
@@ -237,7 +241,11 @@ def _latest_ms() -> int:
 
 
 def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
-    """Downloads the state and catalog files of a snapshot from `starts`. Raises ArchiveDamaged."""
+    """Downloads an archived state snapshot (a base): its database to `state`, and the index of its
+    packs' locations to `catalog`.
+
+    Raises ArchiveDamaged.
+    """
     for leftover in (catalog, *state.parent.glob(f"{state.name}*")):
         leftover.unlink(missing_ok=True)
     if stamp == EMPTY:

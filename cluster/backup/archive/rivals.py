@@ -52,8 +52,8 @@ def refuse_rivals(archive: Archive) -> list[str]:
 
 
 def watch_for_rivals(archive: Archive) -> None:
-    """Polls `refuse_rivals` long enough for a second cluster with the same id to notice the
-    archive's last entry and report itself.
+    """Polls the archive long enough for a second cluster with the same id to report itself there,
+    and raises ArchiveUnusable if one does.
     """
     deadline = time.monotonic() + NOTICE_S
     while time.monotonic() < deadline:

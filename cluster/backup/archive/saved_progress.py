@@ -22,7 +22,7 @@ _FILE = "backup-progress.json"
 
 
 class GroupProgress(NamedTuple):
-    """One group's last archived entry and last gap, as in `ArchiveProgress`."""
+    """How far one group's log is backed up: its last archived entry, and its last gap."""
 
     log_index: int = 0
     gap: str = ""
@@ -31,7 +31,11 @@ class GroupProgress(NamedTuple):
 
 
 class SavedProgress:
-    """Reads and writes the file for one cluster and archive. Its methods block."""
+    """Reads and writes `backup-progress.json`, which records how far each group's log is backed up,
+    for one cluster and archive.
+
+    Its methods block.
+    """
 
     def __init__(self, data_dir: Path, url: str, cluster_id: str) -> None:
         self._path = data_dir / _FILE
@@ -51,7 +55,10 @@ class SavedProgress:
             return {}
 
     def write(self, groups: Mapping[int, GroupProgress]) -> bool:
-        """Replaces the file. Returns False if the disk fails, and logs the first such failure."""
+        """Durably saves how far each group's log is backed up, in `backup-progress.json`.
+
+        Returns False if the disk fails, and logs the first such failure.
+        """
         stored = {"owner": self._owner, "groups": {str(n): list(one) for n, one in groups.items()}}
         try:
             write_durably(self._path, encode_checked(stored))

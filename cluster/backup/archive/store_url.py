@@ -84,7 +84,8 @@ class StoreUrl:
         return next(filter(None, (self.options.get("endpoint"), *map(os.environ.get, names))), "")
 
     def library_options(self) -> dict[str, str]:
-        """Returns obstore's options, set so that the environment cannot redirect it.
+        """Returns the options for the object store library (obstore), set so that environment
+        variables cannot override the URL's endpoint.
 
         Raises ArchiveRefused if obstore would drop the bucket's name.
         """

@@ -33,7 +33,8 @@ _POSITION = re.compile(r"([0-9]{20})-([0-9]{20})")
 
 
 class Position(NamedTuple):
-    """A cluster's progress in its tier: the epoch and the number of stored files.
+    """How far a cluster has advanced in its tier: a counter that rises before each deletion there
+    (the epoch), and the number of stored files.
 
     The position never decreases unless the cluster is set back to an earlier state.
     """
@@ -42,7 +43,8 @@ class Position(NamedTuple):
     stored_files: int
 
     def name(self, cluster_id: str) -> str:
-        """Returns the object name that records this position.
+        """Returns the name of the object in the tier that records how far this cluster has
+        advanced.
 
         These names sort as the positions do.
         """
@@ -78,8 +80,8 @@ class TierStore(Archive):
         return tier_id
 
     def refuse_foreign(self, cluster_id: str) -> None:
-        """Raises ArchiveUnusable unless the store is empty, apart from this cluster's own earlier
-        `claim`.
+        """Raises ArchiveUnusable unless the store is empty, apart from what this cluster wrote in
+        an earlier attempt to enable the tier.
         """
         own = (ID, PROBE, f"{CLUSTERS}/{cluster_id}")
         for one in self.bucket.listing():
@@ -116,7 +118,9 @@ class TierStore(Archive):
             )
 
     def register(self, cluster_id: str) -> None:
-        """Registers a cluster, so that no other cluster's expiry deletes anything."""
+        """Records in the tier that this cluster uses it, so that another cluster's `tier expire`
+        deletes nothing.
+        """
         if not self.bucket.exists(name := f"{CLUSTERS}/{cluster_id}"):
             self.create(name)
             if not self.bucket.exists(name):
@@ -127,7 +131,9 @@ class TierStore(Archive):
         return {one.name.rpartition("/")[2] for one in self.bucket.listing(CLUSTERS)}
 
     def note_position(self, cluster_id: str, position: Position) -> None:
-        """Records a cluster's progress, so that an outdated copy deletes nothing (rule D5)."""
+        """Records in the tier how far a cluster has advanced, so that an outdated clone of the
+        cluster deletes nothing (rule D5).
+        """
         if not self.bucket.exists(name := position.name(cluster_id)):
             self.create(name)
 
@@ -138,21 +144,24 @@ class TierStore(Archive):
         return sorted(Position(int(one[1]), int(one[2])) for one in found if one)
 
     def has_copy(self, blob: Blob, *, read: bool = False) -> bool:
-        """Returns whether the store has a complete copy not marked as unreliable; with `read`, also
-        verifies its bytes.
+        """Returns whether the tier has a complete copy of a pack or LFS file that is not marked as
+        unreliable; with `read`, also verifies its bytes.
         """
         copy, lacking = lacking_pieces(self, blob)
         return not lacking and (not read or is_sound(self, blob, copy))
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
-        """Uploads the blob unless the tier has a usable copy, and verifies it by reading (rule S2).
+        """Uploads a pack or LFS file from one of the local `places` unless the tier has a usable
+        copy, and verifies it by reading it back (rule S2).
 
         Returns False if the tier has no sound copy and no place has the right bytes.
         """
         return self._put(blob, lambda: upload(self, blob, places))
 
     def put_from(self, source: Archive, blob: Blob) -> bool:
-        """Uploads the blob like `put`, from any intact copy in `source`, which may be this tier."""
+        """Copies a pack or LFS file into the tier from any intact copy in the store `source`, which
+        may be this tier, and verifies it by reading it back.
+        """
         return self._put(blob, lambda: copy_blob(source, self, blob))
 
     def _put(self, blob: Blob, write: Callable[[], bool]) -> bool:

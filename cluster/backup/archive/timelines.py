@@ -12,6 +12,7 @@ from quorepo.internal.v1 import archive_pb2
 
 
 def timeline_name(number: int) -> str:
+    """Returns the object name of a timeline's record in the archive."""
     return f"timelines/{number}"
 
 

@@ -45,7 +45,8 @@ def plan_packs(
     repository_id: str | None = None,
     is_held: Callable[[bytes], bool] = lambda digest: False,
 ) -> list[Source]:
-    """Returns the packs to fetch for one repository or for all, except those already held.
+    """Returns the archive locations of the packs that a restore must download for one repository or
+    for all, except those for which `is_held` is true.
 
     It changes the state's pack table: the parts of a merged pack take its place.
     """
@@ -70,7 +71,9 @@ def plan_packs(
 
 
 def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, ...]:
-    """Returns the LFS file, or the pack and its index under their names in a node's quarantine."""
+    """Returns the paths in `folder` to which an LFS file, or a pack and its index, is downloaded;
+    the names are those of a node's quarantine.
+    """
     if oid := lfs_oid(digest):
         return (folder / f"{oid.hex()}.lfs",)
     return folder / f"{digest.hex()}.pack", folder / f"{digest.hex()}.idx"
@@ -91,12 +94,13 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
 
 
 def disk_bytes(source: Source) -> int:
-    """Returns the space that the fetched files take."""
+    """Returns the disk space that an archived pack and its index take once they are downloaded."""
     return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
 
 
 def batches_of(sources: Iterable[Source]) -> Iterator[list[Source]]:
-    """Splits sources into batches, for a caller that drops each before it fetches the next.
+    """Splits the archived packs to download into batches of limited size, for a caller that deletes
+    each batch before it downloads the next.
 
     Two sources of one pack never share a batch, because their files have the same name.
     """

@@ -68,9 +68,11 @@ class OwnNode:
         _call(self._stub.ReportBackup, report)
 
     def report_tier(self, report: archiver_pb2.TierReport) -> None:
+        """Sends the archiver's report on the tier's uploads and problems to the core."""
         _call(self._stub.ReportTier, report)
 
     def status(self, *, with_peers: bool = False) -> core_pb2.CoreStatus:
+        """Asks the core for this node's status, optionally merged with those of its peers."""
         request = core_pb2.CoreStatusRequest(this_node_only=not with_peers)
         return _call(self._stub.GetStatus, request)
 
@@ -111,7 +113,8 @@ class OwnNode:
         return _call(self._stub.ReadIndex, request).positions[0].index
 
     def entries(self, group: int, first: int, last: int) -> list[Entry] | None:
-        """Returns applied entries for at most one segment.
+        """Reads the applied log entries from index `first` to `last` from the core, but no more
+        than fit into one segment of the archive.
 
         None: the journal no longer has `first`.
         """
@@ -152,7 +155,9 @@ class OwnNode:
         return index if head is not None and head.trust == Trust.CONFIRMED else 0
 
     def clear_scratch(self) -> None:
-        """Removes the copies that a killed archiver left."""
+        """Removes the archiver's scratch folder, where a killed archiver may have left copies of
+        the states.
+        """
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(self._scratch)
 

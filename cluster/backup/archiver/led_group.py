@@ -93,6 +93,7 @@ class GroupBackup:
         self._answered_failure_ms = 0
 
     def progress(self) -> archiver_pb2.ArchiveProgress:
+        """How far the group is backed up: its last archived entry, newest base and last gap."""
         return archiver_pb2.ArchiveProgress(
             granted=self._completed,  # first, so that the rest is not older
             timeline=self._record.number,

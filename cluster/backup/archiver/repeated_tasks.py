@@ -59,10 +59,13 @@ class RepeatedTasks:
             alarm.set()
 
     def problems(self) -> list[ArchiverProblem]:
+        """The current error of each background task that is failing."""
         return list(self._problems.values())
 
     def attempt(self, name: str, step: Step) -> bool:
-        """Calls `step` once, and returns whether it has more to do."""
+        """Calls `step` once, records or clears the error of the task `name`, and returns whether
+        the step has more to do.
+        """
         triggers = self._triggers()
         try:
             has_more = step()

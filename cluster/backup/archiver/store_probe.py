@@ -37,7 +37,10 @@ class StoreProbe:
         self._next_at = -math.inf
 
     def result(self) -> archiver_pb2.StoreProbe:
-        """Returns the latest result. A probe that hangs has failed."""
+        """Returns the result of the latest test of this node's access to the archive.
+
+        A probe that hangs has failed.
+        """
         if self._monotonic() > self._overdue_at:
             return archiver_pb2.StoreProbe(failed=True)
         return self._result

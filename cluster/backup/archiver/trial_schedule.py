@@ -78,8 +78,10 @@ class TrialSchedule:
         self._failure, self._failed_at = "", -math.inf
 
     def step(self, archive: Archive) -> None:
-        """Runs a trial if one is due. After one without a verdict, raises NoVerdict until a trial
-        has a verdict."""
+        """Verifies the backup with a trial restore, if one is due.
+
+        After one without a verdict, raises NoVerdict until a trial has a verdict.
+        """
         if self._schedule.is_due() and self._has_passed(_POLL_S, self._checked_at):
             self._poll(archive)
         if self._failure:

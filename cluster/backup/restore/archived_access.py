@@ -20,7 +20,8 @@ def folders_above(path: str) -> list[str]:
 
 
 def last_path(directory: Connection, key: str, storage: Iterable[Connection]) -> str:
-    """Returns where a repository is, or was deleted; empty if these states do not know it.
+    """Returns the path of the repository with the id `key`, or its last path if it was deleted;
+    empty if these states do not know it.
 
     `storage` is iterated only if the directory's history lacks the deletion.
     """

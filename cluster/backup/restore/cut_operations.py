@@ -40,8 +40,11 @@ class Repaired(NamedTuple):
 
 
 def repair_half_done_operations(draft: Draft, later: Connection | None = None) -> list[Repaired]:
-    """Repairs the operations that are half done at the restored moment. `later` is a newer state of
-    the directory, which may know the path of a new repository."""
+    """Completes or rolls back the repository operations that only one of two Raft groups had
+    applied at the restore point.
+
+    `later` is a newer state of the directory, which may know the path of a new repository.
+    """
     return list(_Repairer(draft, later).run())
 
 

@@ -45,7 +45,9 @@ def laxer_settings(own: Safeguards, former: Iterable[Safeguards]) -> dict[str, o
 
 
 def setting_lines(settings: Mapping[str, object]) -> list[str]:
-    """Formats `laxer_settings` as lines of the configuration file, each with its section."""
+    """Formats settings, given by "section.key", as lines of the configuration file, each with its
+    section.
+    """
     lines = []
     for key, value in settings.items():
         section, name = key.split(".")
@@ -54,7 +56,9 @@ def setting_lines(settings: Mapping[str, object]) -> list[str]:
 
 
 def refuse_laxer(settings: Mapping[str, object]) -> None:
-    """Raises Rejected if any setting is less strict than before; see `laxer_settings`."""
+    """Raises Rejected unless `settings` is empty; it holds those in which the new cluster would
+    hide fewer refs or retain less data than the old (see `laxer_settings`).
+    """
     if settings:
         what = "this configuration would show hidden refs or delete data earlier, because it lacks:"
         raise Rejected(

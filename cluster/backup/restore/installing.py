@@ -44,7 +44,8 @@ class Installable(Protocol):
     state: Connection
 
     @property
-    def position(self) -> Position: ...
+    def position(self) -> Position:
+        """The last log entry that the scratch state has applied."""
 
     def close(self) -> None: ...
 

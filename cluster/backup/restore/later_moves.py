@@ -49,11 +49,15 @@ class LaterMoves:
         return _followed(scope, self._emptied)[-1]
 
     def scopes(self, scope: str) -> list[str]:
-        """Returns a restored scope or path, followed by those that it has moved to."""
+        """Returns a folder or repository path as of the restore point, followed by the paths to
+        which it was moved afterwards.
+        """
         return _followed(scope, self._begun)
 
     def roles_before(self, subject: str, roles: dict[str, str]) -> dict[str, str]:
-        """Translates a subject's later roles to the restored folder names, by undoing the moves."""
+        """Translates the later roles of a user or group, by path, to the folder names of the
+        restore point, by undoing the folder moves since then.
+        """
         for source, target, revoked in reversed(self._emptied):
             if subject not in revoked:
                 inside = (scope for scope in roles if scope.startswith(target))
@@ -61,7 +65,9 @@ class LaterMoves:
         return roles
 
     def is_same_binding(self, then: bytes, later: bytes) -> bool:
-        """Returns whether two versions of a binding are equal apart from moved folders."""
+        """Returns whether two versions of a binding, which gives an issuer's tokens access to
+        repositories, differ only by the folder moves after the restore point.
+        """
 
         def moved(record: bytes) -> Binding:
             binding = Binding.FromString(record)

@@ -66,7 +66,9 @@ class OwnArchive:
         return Archive.open(self._url, self._key_file, create=True) if self._url else None
 
     def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
-        """Creates the timeline, and waits until the old cluster's leases have ended."""
+        """Creates the restored cluster's timeline in its backup archive, and waits until the old
+        cluster's write leases have expired.
+        """
         if (own := self.opened()) is None:
             return
         record = archive_pb2.Timeline(

@@ -66,7 +66,8 @@ class OwnTier:
         self.location, self.is_new = self._store.bucket.url.location, self.tier_id is None
 
     def is_used_by(self, plan: Plan) -> bool:
-        """Returns whether the restored cluster has this tier.
+        """Returns whether the cluster that is being restored will use the store at tier.url as its
+        tier.
 
         Raises Rejected for a foreign tier.
 
@@ -124,8 +125,8 @@ class OwnTier:
         return failed
 
     def refuse_forgotten(self) -> None:
-        """Raises Rejected if the tier has unregistered the new cluster since `fill`, so that
-        `tier expire` may have deleted its files.
+        """Raises Rejected if the new cluster was unregistered from the tier during the restore, so
+        that `tier expire` may have deleted its files.
         """
         if (own := self._own_clusters[-1]) not in self._store.clusters():
             raise Rejected(

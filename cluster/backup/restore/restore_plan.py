@@ -126,8 +126,11 @@ class Plan:
             self._plan_sources()
 
     def enable_tier(self, tier_id: bytes) -> None:
-        """Enables the tier in the restored states, once the pack table is final. Files that are not
-        in `stored` go into the backlog."""
+        """Enables the tier in the restored states, and records which files it already has; call it
+        once their lists of packs are final.
+
+        Files that are not in `stored` go into the backlog.
+        """
         for group in self.draft.storage:
             self.draft.apply(group, log_pb2.EnableTier(tier_id=tier_id))
             names = list(self.stored[group])

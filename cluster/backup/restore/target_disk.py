@@ -71,6 +71,7 @@ class TargetDisk:
 
     @property
     def scratch(self) -> Path:
+        """The folder for the restore's temporary files, inside the data directory."""
         return self.data_dir / "restore.tmp"
 
     @contextlib.contextmanager
@@ -95,8 +96,9 @@ class TargetDisk:
             yield
 
     def attempt(self, asked: str) -> Attempt | None:
-        """Returns the restore to resume: an unfinished one, or a finished one of `asked` whose node
-        never started."""
+        """Returns the restore to resume in this data directory: an unfinished one, or a finished
+        one with the same arguments (`asked`) whose node never started.
+        """
         if unfinished := self._read(RESTORING):
             return unfinished
         is_unused = self.cluster_id() and not (self.data_dir / "boots.json").exists()
@@ -117,6 +119,9 @@ class TargetDisk:
             ) from error
 
     def save(self, attempt: Attempt) -> None:
+        """Durably records a restore in progress in the data directory, so that a rerun can resume
+        it.
+        """
         write_durably(self.data_dir / RESTORING, json.dumps(dataclasses.asdict(attempt)).encode())
 
     def cluster_id(self) -> str:
@@ -126,7 +131,9 @@ class TargetDisk:
         return NodeIdentity.open(self.data_dir, self.node, start=False).cluster_id
 
     def refuse_data(self, groups: tuple[int, ...], *, may_write: bool) -> None:
-        """Raises Rejected if the directory knows of any repository or user."""
+        """Raises Rejected if the data directory to restore into already holds a repository or a
+        user.
+        """
         if (
             any(self.data_dir.glob("groups/*/*/*.git"))
             or any(map(_state_has_data, self.data_dir.glob("groups/*/state.*.sqlite3")))

@@ -1,4 +1,5 @@
-"""Runs a whole-cluster restore: plan, confirm, fetch, claim the timeline, install.
+"""Restores a whole cluster from its backup: rebuilds the states, asks for confirmation, downloads
+the packs, creates a new timeline, and installs the result.
 
 A claim that supersedes the old cluster comes only after every pack is on this disk or in the tier.
 The plan is then made again, because the old cluster may have archived more until it was fenced.

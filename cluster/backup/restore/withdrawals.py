@@ -33,7 +33,7 @@ class Move(NamedTuple):
 
 
 class Restriction(NamedTuple):
-    """A grant that the restore adds to a repository."""
+    """A grant that a restore adds, so that undoing a repository's move raises nobody's role."""
 
     path: str
     subject: str

@@ -1,1 +1,3 @@
-"""Failover between two sites with one archive: fences the old cluster and promotes a survivor."""
+"""Failover between two sites with one archive: stops the old cluster's writes, and starts a new
+cluster from a surviving node.
+"""

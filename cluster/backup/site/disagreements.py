@@ -1,4 +1,5 @@
-"""Compares the survivors' logs with each other and with the archive's, before a takeover.
+"""Compares the Raft logs on the old cluster's surviving nodes with each other and with the archived
+log, before one of those nodes takes over.
 
 cluster/members/histories.py decides about each pair. This module reads the archive's side.
 """
@@ -19,7 +20,9 @@ from quorepo.cluster.members.lost_majority import Survivor
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Side:
-    """The source of one of two compared logs: a node's disk or the archive."""
+    """One of two Raft logs that are compared before a takeover: that on a node's disk, or that in
+    the backup archive.
+    """
 
     node: str | None  # None: the archive
     data_dir: str | None
@@ -41,22 +44,27 @@ class Disagreement:
 
     @classmethod
     def from_report(cls, fields: Mapping[str, Any]) -> Disagreement:
+        """Parses the record of two diverged logs from its JSON form in a takeover's report."""
         sides = tuple(Side(**side) for side in fields["sides"])
         return cls(**{**fields, "relation": Relation(fields["relation"]), "sides": sides})
 
     def concerns(self, survivor: Survivor) -> bool:
-        """Returns whether one of the two logs is the survivor's."""
+        """Returns whether one of the two diverged logs is on this surviving node's disk."""
         return any(side.data_dir == str(survivor.data_dir) for side in self.sides)
 
     @property
     def is_with_archive(self) -> bool:
+        """Whether one of the two diverged logs is the backup archive's."""
         return self.sides[1].node is None
 
 
 def find_disagreements(
     survivors: Sequence[Survivor], logs: Mapping[int, ArchivedLog], *, may_be_restored: bool
 ) -> list[Disagreement]:
-    """Compares each pair of logs in each group. The first survivor is to continue.
+    """Compares the Raft logs of the surviving nodes and of the archive in pairs, and returns the
+    pairs that have diverged or cannot be shown to agree.
+
+    The first survivor is to continue.
 
     Raises the archive's errors.
     """
@@ -98,7 +106,9 @@ def find_disagreements(
 def different_from_first(
     survivors: Sequence[Survivor], disagreements: Sequence[Disagreement]
 ) -> list[Survivor]:
-    """Returns the survivors whose log has diverged from the first survivor's, in any group."""
+    """Returns the surviving nodes whose Raft log has diverged from that of `survivors[0]`, in any
+    group.
+    """
     own = [one for one in disagreements if one.concerns(survivors[0])]
     return [
         survivor

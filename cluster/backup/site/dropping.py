@@ -27,7 +27,8 @@ Cuts = Mapping[int, int]  # by group: the index of its failing entry on the firs
 
 
 def check_drop(cuts: Cuts, survivors: Sequence[Survivor], lost: Collection[str]) -> None:
-    """Raises Rejected if a surviving or unaccounted member may have applied the entries to drop.
+    """Raises Rejected if a member may have applied the log entries that a recovery would drop,
+    which begin at each group's index in `cuts`.
 
     Each member must be among the `lost` nodes, or be a survivor that has not applied them.
     """
@@ -92,7 +93,9 @@ def applied_in_archive(
 
 
 def dropped_changes(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Pending]:
-    """Lists the failing entries and the later changes, also those that only other disks have."""
+    """Lists the changes that a recovery loses by truncating each group's log at its index in
+    `cuts`, including those that only other surviving nodes have.
+    """
     changes: dict[tuple[int, int, int, str], Pending] = {}
     for survivor in survivors:
         for summary in survivor.groups:
@@ -104,8 +107,8 @@ def dropped_changes(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Pending]:
 
 
 def without_dropped(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Survivor]:
-    """Returns the survivors with their log summaries truncated before the entries that fail to
-    apply.
+    """Returns the surviving nodes' summaries as if each group's log were truncated before its index
+    in `cuts`, the entry that fails to apply.
     """
     shortened = []
     for survivor in survivors:
@@ -124,8 +127,11 @@ def _has_failing_entry(survivor: Survivor, group: int, cuts: Cuts, first: Surviv
 
 
 def keep_journal(survivor: Survivor, dropped: Sequence[Pending]) -> Path:
-    """Copies the closed journal and the list of `dropped` changes into a folder, and returns it.
-    The caller syncs the file system."""
+    """Saves a copy of a stopped node's journal, and a list of the changes that a recovery drops
+    from it, and returns their folder.
+
+    The caller syncs the file system.
+    """
     (survivor.data_dir / KEPT_FOLDER).mkdir(mode=0o700, exist_ok=True)
     kept = survivor.data_dir / KEPT_FOLDER / survivor.cluster_id
     if kept.exists():  # of an interrupted run, which has not changed the journal

@@ -1,5 +1,5 @@
-"""Builds the most complete state for a takeover, from a survivor's state, the archived log, and the
-survivor's unapplied entries.
+"""Builds the most complete state for a takeover, from a surviving node's state, the archived log,
+and that node's unapplied entries (the tail).
 
 The archive holds only committed entries, so it wins. The tail stays where it continues the archive,
 because it may have been acknowledged. A tail that contradicts a committed entry never was.
@@ -36,7 +36,9 @@ from quorepo.storage.errors import NotFound, Rejected
 
 @dataclasses.dataclass(slots=True)
 class LogExtension:
-    """Counts the entries that the archive adds to a survivor's log of one group in a takeover."""
+    """Counts the entries that the backup archive adds to one group's log, on the node that takes
+    over from the old cluster.
+    """
 
     group: int
     entries_added: int = 0
@@ -55,6 +57,7 @@ class ScratchState:
 
     @property
     def position(self) -> Position:
+        """The last log entry that this temporary state has applied."""
         return load_position(self.state)
 
     def close(self) -> None:
@@ -89,8 +92,8 @@ class LongestLog(ScratchState):
         super().close()
 
     def join(self) -> LogExtension:
-        """Replays the archived log and then the survivor's remaining entries, stopping before one
-        of the latter that fails; see `failing`.
+        """Applies the archived log to a copy of a surviving node's state, and then that node's own
+        remaining entries, stopping before one of those that fails (kept in `failing`).
 
         Raises Rejected if an archived entry fails.
         """
@@ -192,7 +195,8 @@ class LongestLog(ScratchState):
         self._agreed = max([self._agreed, *(one.index for one in same)])
 
     def gather_packs(self, held: set[bytes], folder: Path) -> set[bytes]:
-        """Collects the needed packs that are not `held` into `folder`.
+        """Writes into `folder` the packs that the rebuilt state needs and that are not `held`, from
+        the node's log entries or the archive.
 
         Returns those that are nowhere.
         """

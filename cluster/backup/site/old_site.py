@@ -1,4 +1,6 @@
-"""Asks the members of a survivor's cluster, before and during a takeover."""
+"""Polls the status of the old cluster's members, before and while one of its nodes takes over as a
+new cluster.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,9 @@ class OldSite:
 
     @property
     def silent(self) -> list[str]:
-        """Returns the old cluster's members that have not answered, apart from this survivor."""
+        """Returns the old cluster's members that have not answered a status request, apart from the
+        node that takes over.
+        """
         return sorted(self._members.keys() - self._answers.keys() - {self._survivor.node})
 
     @property
@@ -82,7 +86,7 @@ class OldSite:
 
     @property
     def committed(self) -> dict[int, int]:
-        """The highest commit index of each group.
+        """The highest commit index that the old cluster's members have reported, by group.
 
         No member that answered had acknowledged a later entry.
         """

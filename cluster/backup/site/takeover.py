@@ -1,4 +1,5 @@
-"""Makes a stopped survivor the only voter of a new cluster, in a new timeline.
+"""Makes a stopped node that survived the loss of its cluster the only voter of a new cluster, in a
+new timeline.
 
 The order: record the attempt, claim the timeline, wait out the leases, prepare all groups' states
 and packs, record that, install the states. Until the second record, the old states and logs are
@@ -128,7 +129,9 @@ class Takeover:
 
     @property
     def is_prepared(self) -> bool:
-        """Whether an earlier run has left only the installation to do."""
+        """Whether an interrupted takeover has already built the new cluster's states, so that only
+        their installation is left.
+        """
         return self._record.report is not None
 
     def _find_timeline(self) -> None:
@@ -166,8 +169,8 @@ class Takeover:
             _remove(folder)
 
     def check(self, report: Report) -> None:
-        """Raises Rejected if the report of `preview` shows a risk that the operator has not yet
-        accepted.
+        """Raises Rejected if the report of a takeover's dry run shows a risk that the operator has
+        not yet accepted, such as diverged logs.
         """
         if self.is_prepared:
             return
@@ -187,8 +190,8 @@ class Takeover:
             refuse_laxer(report["laxer_settings"])
 
     def furthest(self, report: Report) -> Survivor:
-        """Returns the survivor with the longest log, among those that have not diverged from this
-        node's according to `preview`.
+        """Returns the surviving node with the longest Raft log, among those that have not diverged
+        from this node's according to the dry run's `report`.
 
         Raises Rejected if none is the longest in every group.
         """

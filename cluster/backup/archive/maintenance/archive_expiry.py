@@ -87,7 +87,7 @@ class ExpiryPlan:
     oldest_base_markers: list[str] = dataclasses.field(default_factory=list)
 
     def size_bytes(self, names: list[str]) -> int:
-        """Returns the stored size of these segments and copies."""
+        """Returns the bytes that the named log segments and file copies take in the archive."""
         return sum(one.size_bytes for name in names for one in self.objects.get(name, ()))
 
 
@@ -105,7 +105,9 @@ def silence_ms(archive: Archive, now_ms: int) -> int:
 def plan_expiry(
     archive: Archive, scratch: Path, *, now_ms: int, keep_ms: int, wait_ms: int = WAIT_MS
 ) -> ExpiryPlan:
-    """Plans an expiry that retains the last `keep_ms`. Changes nothing in the archive.
+    """Lists what `backup expire` would delete while it keeps the last `keep_ms` restorable.
+
+    Changes nothing in the archive.
 
     Raises:
         ArchiveDamaged: it cannot read what a restore within that period needs.
@@ -147,7 +149,11 @@ def plan_expiry(
 
 
 def expire(archive: Archive, plan: ExpiryPlan) -> None:
-    """Marks and deletes the objects that the plan names. May be interrupted at any point."""
+    """Carries out a `backup expire` run: deletes the objects that an earlier run marked as expired,
+    and marks those that are no longer needed.
+
+    May be interrupted at any point.
+    """
 
     def delete(name: str) -> None:
         # If the mark is gone, another run has deleted the object since the plan was made. A writer

@@ -63,6 +63,7 @@ class BaseInterval:
 
 
 def logs_of(archive: Archive, timeline: int) -> list[ArchivedLog]:
+    """Returns the archived log of each Raft group in a timeline."""
     return [ArchivedLog(archive, timeline, group) for group in groups_of(archive, timeline)]
 
 

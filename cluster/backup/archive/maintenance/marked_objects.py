@@ -17,7 +17,8 @@ COPY = re.compile(r"(?:packs|lfs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[
 
 
 def listed_copies(archive: Archive, *kinds: str) -> dict[str, list[Listed]]:
-    """Lists the archived files in these folders, as the objects (pieces) of each copy by its name.
+    """Lists the large files in the archive's folders `kinds`, and maps the name of each copy of a
+    file to the objects into which it is split.
 
     Ignores objects with other names.
     """
@@ -30,7 +31,8 @@ def listed_copies(archive: Archive, *kinds: str) -> dict[str, list[Listed]]:
 
 
 def delete_pieces(archive: Archive, copy: str, listed: list[Listed]) -> None:
-    """Deletes all pieces of a copy, including those that the listing lacks.
+    """Deletes all objects into which one archived copy of a large file is split, including those
+    that `listed` lacks.
 
     The last piece goes first, so that a second run finds what an interrupted run left.
     """

@@ -36,6 +36,9 @@ class ReadOnce(Archive):
         self._resume_at: dict[str, Stamp] = {}  # the newest sound base of each log
 
     def record[M: Message](self, name: str, kind: type[M]) -> M | None:
+        """Reads an archived object as a protobuf message, and caches a log segment in the scratch
+        file, without the contents of its packs.
+        """
         if place := self._places.get(name):
             size, offset = place
             with self._seeking:  # Windows has no pread
