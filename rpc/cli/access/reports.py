@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def emit_change(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
-    """Prints what was changed, the node's warnings, and the nodes that lack the change."""
+    """Prints a change to users or permissions, its warnings, and the nodes that lack it."""
     emit_done({**document, "nodes_behind": list(change.nodes_behind)}, output, sentence)
     for warning in change.warnings:
         note(f"warning: {warning}")
@@ -24,7 +24,9 @@ def emit_change(
 def emit_removal(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
-    """Prints a removal, and warns of the roles that the user or group `document["name"]` keeps."""
+    """Prints the removal of a grant or of a group's member, and warns of the roles that the user or
+    group `document["name"]` still has.
+    """
     left = {
         "remaining": [grant_document(grant) for grant in change.remaining],
         "remaining_count": change.remaining_count,
@@ -58,14 +60,20 @@ def warn_of_lagging_nodes(change: AccessChange) -> None:
 
 
 def emit_token(document: Mapping[str, Any], output: str, sentence: str) -> None:
-    """Prints a result that has a new `token`. As a table, standard output gets only the token."""
+    """Prints a command's result that contains a new access token, as `document["token"]`.
+
+    As a table, standard output gets only the token.
+    """
     emit_done(document, output, document["token"])
     if output == "table":
         note(sentence)
 
 
 def emit_rows(documents: Sequence[Mapping[str, Any]], output: str, keys: Sequence[str]) -> None:
-    """Prints a listing. Its table has a column for each of `keys`."""
+    """Prints `documents` as JSON, YAML or the rows of a table, as `output` selects.
+
+    Its table has a column for each of `keys`.
+    """
     columns = [key.replace("_", " ") for key in keys]
     emit(
         documents,

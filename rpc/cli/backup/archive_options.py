@@ -139,7 +139,10 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def backup_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds archive and client options; the command gets `settings`, and a `source` with a URL."""
+    """Adds the options for the backup archive and for the API client to a click command.
+
+    The command gets `settings`, and `source: ArchiveOptions` with the URL filled in.
+    """
 
     @archive_options
     @config_option(required=False)

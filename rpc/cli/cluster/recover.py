@@ -1,4 +1,4 @@
-"""`quorepo cluster recover`: rebuilds a cluster from a stopped survivor of a lost majority."""
+"""`quorepo cluster recover`: rebuilds a cluster that lost its majority from one stopped node."""
 
 from __future__ import annotations
 

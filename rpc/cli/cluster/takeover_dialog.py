@@ -105,7 +105,9 @@ def _dry_run_folder() -> Iterator[Path]:
 
 @contextlib.contextmanager
 def after_claim() -> Iterator[None]:
-    """Reports errors as an incomplete takeover, since the old cluster may be superseded."""
+    """Turns errors in the `with` body into a Failure that says that the takeover is incomplete,
+    since the old cluster may already be superseded.
+    """
     import sqlite3
 
     from quorepo.storage.errors import FatalError, QuorepoError
@@ -235,7 +237,10 @@ def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
 
 
 def lost_line(after: str, *, is_whole: bool) -> str:
-    """Returns the line that warns of lost pushes. `is_whole`: nothing older is missing."""
+    """Returns the warning that any pushes made after the time `after` are lost.
+
+    `is_whole` means that nothing older is missing.
+    """
     named = "only" if is_whole else "the entries and packs that are named above, and"
     return f"lost: {named} what was pushed after {after}, if anything was"
 
@@ -269,7 +274,7 @@ def _fence_lines(report: Report, node: NodeConfig) -> list[str]:
 
 
 def access_line(as_of_ms: int) -> str:
-    """Returns the line that warns that revocations after a time are undone."""
+    """Returns the warning that tokens, keys and grants revoked after `as_of_ms` work again."""
     return (
         f"users, grants and revocations are as of {iso_time(as_of_ms)}: tokens, keys and "
         "grants that were revoked later work again, so revoke them again"

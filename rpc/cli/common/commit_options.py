@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Source(NamedTuple):
-    """The repository and revision that `--from` names.
+    """The repository and the branch, tag or commit that `--from` names.
 
     An empty path means the command's own repository.
     """
@@ -22,7 +22,10 @@ class Source(NamedTuple):
 
 
 def from_option(*, needs_path: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Adds `--from`; the command gets `source: Source`."""
+    """Returns a decorator that adds `--from PATH:REVISION`, which names a repository and a commit.
+
+    The command gets `source: Source`.
+    """
     form = "SOURCE_PATH:REVISION" if needs_path else "[SOURCE_PATH:]REVISION"
 
     def parse(_context: click.Context, _parameter: click.Parameter, value: str) -> Source:

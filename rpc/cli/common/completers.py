@@ -1,4 +1,4 @@
-"""Shell completion of context names, repository paths and node names.
+"""Shell completion of repository paths, node names and the names of saved cluster connections.
 
 A completion that needs the cluster asks it under a short deadline and stays silent when it gets no
 answer: a shell must not hang or print errors at a TAB.
@@ -25,7 +25,7 @@ _NAMES_MAX = 200
 def complete_context(
     _context: click.Context, _parameter: click.Parameter, incomplete: str
 ) -> list[str]:
-    """Returns the context names that begin with `incomplete`."""
+    """Returns the names of the saved cluster connections that begin with `incomplete`."""
     from quorepo.rpc.cli.common.context_file import load_contexts
 
     try:

@@ -16,7 +16,9 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure, NeedsForce
 
 
 def confirm(question: str, *, yes: bool, again: str) -> None:
-    """Asks the user, on standard error, to confirm a safe action.
+    """Asks a yes/no question on standard error unless `yes` is set; raises Failure on a no.
+
+    It is meant for safe actions.
 
     Args:
         question: what is going to happen, as a question.

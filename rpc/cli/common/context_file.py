@@ -36,7 +36,7 @@ class Context:
         return path if is_ours and is_login(self.token_file) else None
 
     def document(self) -> dict[str, object]:
-        """Returns the context as the file stores it and `-o json` shows it."""
+        """Returns these connection settings as a dict, for `contexts.json` and `-o json`."""
         return {
             "endpoints": list(self.endpoints),
             "token_file": self.token_file,
@@ -52,11 +52,14 @@ class Contexts:
     current: str = ""
 
     def current_context(self) -> Context | None:
-        """Returns the selected context, or None."""
+        """Returns the saved cluster connection that commands use by default, or None."""
         return self.contexts.get(self.current)
 
     def get(self, name: str) -> Context:
-        """Returns the named context. Raises Failure, with the closest name, if there is none."""
+        """Returns the saved cluster connection called `name`.
+
+        Raises Failure, with the closest name, if there is none.
+        """
         if name not in self.contexts:
             nearest = difflib.get_close_matches(name, self.contexts, n=1)
             hint = f"; did you mean {nearest[0]!r}?" if nearest else ""
@@ -70,7 +73,10 @@ class Contexts:
         return self.contexts[name]
 
     def with_context(self, context: Context, *, use: bool) -> Contexts:
-        """Returns a copy with the context added or replaced. The first context becomes current."""
+        """Returns a copy with a saved cluster connection added or replaced; `use` selects it.
+
+        The first context becomes current.
+        """
         if not _NAME.fullmatch(context.name):
             raise Failure(
                 f"{context.name!r} is not a valid context name: 1 to 64 letters, digits and . _ -, "
@@ -82,12 +88,18 @@ class Contexts:
         return Contexts({**self.contexts, context.name: context}, chosen)
 
     def without(self, name: str) -> Contexts:
-        """Returns a copy without the context. If that was the current context, none is current."""
+        """Returns a copy without the saved cluster connection called `name`.
+
+        If that was the current context, none is current.
+        """
         rest = {key: value for key, value in self.contexts.items() if key != self.get(name).name}
         return Contexts(rest, "" if self.current == name else self.current)
 
     def save(self) -> None:
-        """Writes the contexts to their file. Raises Failure if it can't be written."""
+        """Writes the saved cluster connections to `contexts.json`.
+
+        Raises Failure if it can't be written.
+        """
         from quorepo.storage.disk.layout import write_durably
 
         path = contexts_path()
@@ -114,12 +126,12 @@ def contexts_path() -> Path:
 
 
 def logins_path() -> Path:
-    """Returns the folder that has a subfolder for each login."""
+    """Returns the folder in which `quorepo login` saves credentials, in a subfolder per cluster."""
     return contexts_path().with_name("logins")
 
 
 def load_contexts() -> Contexts:
-    """Reads all contexts; none if the file is missing.
+    """Reads the user's saved cluster connections from `contexts.json`; none if it is missing.
 
     Raises:
         Failure: the file can't be read or is not what `save` writes.

@@ -89,7 +89,9 @@ def _shown(value: object) -> str:
 def lifetimes(
     start: datetime, end: datetime | None, requested_s: float | None, *, slack_s: float
 ) -> tuple[object, object]:
-    """Returns a stored and a requested lifetime to compare, made equal if within `slack_s`."""
+    """Returns an existing resource's lifetime (`start` to `end`) and the requested one, for
+    `--exist-ok` to compare; they are made equal if they differ by at most `slack_s`.
+    """
     stored_s = round((end - start).total_seconds()) if end else None
     if stored_s is not None and requested_s and abs(stored_s - requested_s) <= slack_s:
         return requested_s, requested_s

@@ -1,4 +1,4 @@
-"""Parses the options that take a point in time, and formats that time for a plan.
+"""Parses the options that take a point in time, and shows the user how it was understood.
 
 Dates are read by `fromisoformat` and `strptime`. A text that has two meanings is refused.
 dateutil would guess instead, and reads `UTC+1` as an hour west of UTC.
@@ -85,6 +85,9 @@ class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in o
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> datetime | Revision | None:
+        """Parses the value into a time in UTC, or, if the option allows them, `before:1.42` into a
+        revision and `all` into None.
+        """
         text = str(value)
         if ctx is not None:
             ctx.meta[_TYPED_AT] = text
@@ -134,14 +137,14 @@ def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = Fals
 
 
 def moment_line(value: datetime) -> str:
-    """The line of a plan that shows how a time was understood."""
+    """Formats a line that shows the user how a time option was parsed, in UTC and local time."""
     here = value.astimezone() if MINYEAR < value.year < MAXYEAR else value
     local = f" ({here:%Y-%m-%d %H:%M:%S %z} in local time)" if here.utcoffset() else ""
     return f"the moment is {moment(value)}{local}"
 
 
 def typed_at() -> str | None:
-    """Returns the time that this command was given, as the user typed it."""
+    """Returns the unparsed text of the running command's time option, such as `--at`, or None."""
     return click.get_current_context().meta.get(_TYPED_AT)
 
 
@@ -153,7 +156,9 @@ class Unclear(ValueError):
 
 
 def parse_date(text: str, today: date) -> datetime:
-    """The moment in UTC. A text without a zone is in local time.
+    """Parses a date with an optional time of day, or a Unix time, into a datetime in UTC.
+
+    A text without a zone is in local time.
 
     Raises:
         Unclear: the text has several meanings, or contradicts itself.

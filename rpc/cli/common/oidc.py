@@ -31,7 +31,10 @@ class Refused(Failure):
 
 
 def post(endpoint: str, client_id: str, **form: str) -> dict[str, Any]:
-    """Sends a form to the provider, and returns its answer. Raises Failure."""
+    """Posts a form to an OpenID Connect provider's endpoint, and returns the JSON response.
+
+    Raises Failure.
+    """
     status, answer = request_json(endpoint, urlencode({"client_id": client_id, **form}).encode())
     if status >= 500 or status == 429:
         message = f"the identity provider is unavailable (HTTP {status})"
@@ -103,7 +106,10 @@ def claims_of(token: str) -> dict[str, Any]:
 
 
 def lifetime_s(tokens: dict[str, Any]) -> float:
-    """Returns how long the ID token of an answer is valid. A wrong clock at most halves that."""
+    """Returns for how many seconds the ID token in a provider's token response is valid.
+
+    A wrong clock at most halves that.
+    """
     try:
         claims = claims_of(tokens["id_token"])
         life_s = float(claims["exp"] - claims["iat"]) - 1  # `iat` is rounded down

@@ -219,7 +219,8 @@ def addresses(endpoints: Iterable[str]) -> tuple[str, ...]:
 def resolve_settings(
     given: dict[str, Any], *, output: str = "table", timeout_s: float = _DEFAULT_TIMEOUT_S
 ) -> Settings:
-    """Resolves the settings from options, environment, context and defaults, in this order.
+    """Builds a command's connection settings from its options, the environment, the saved cluster
+    connection and the defaults, in this order of precedence.
 
     Args:
         given: `cluster`, `endpoints`, `token_file` and `ca_file` of the command line, or nothing.
@@ -295,5 +296,8 @@ def _has_credentials(given: dict[str, Any]) -> bool:
 
 
 def request_id_bytes(request_id: str | None) -> bytes:
-    """Converts `--request-id` for a membership request. If it is empty, the client makes an id."""
+    """Converts the UUID of `--request-id` to bytes for a membership request; empty without one.
+
+    If it is empty, the client makes an id.
+    """
     return uuid.UUID(request_id).bytes if request_id else b""

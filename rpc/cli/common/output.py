@@ -47,7 +47,7 @@ def say(text: str) -> None:
 
 
 def emit(document: Any, output: str, as_table: Callable[[], None]) -> None:
-    """Prints a result as `-o` asks for.
+    """Prints `document` as JSON or YAML, or calls `as_table`, as the format `output` selects.
 
     Args:
         document: of plain dicts, lists, strings, numbers, booleans and None; stable names.
@@ -76,7 +76,9 @@ def emit_one(document: Mapping[str, Any], output: str) -> None:
 
 
 def emit_done(document: Mapping[str, Any], output: str, sentence: str) -> None:
-    """Prints the result of an action. The table format shows only `sentence`."""
+    """Prints the result of a command that changed something: `document` as JSON or YAML, or only
+    `sentence` in the table format.
+    """
     emit(document, output, lambda: say(sentence))
 
 

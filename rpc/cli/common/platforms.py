@@ -14,7 +14,7 @@ from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 
 
 def require_linux(what: str = "this command", exit_code: int = EXIT_USAGE) -> None:
-    """Raises Failure on another system. Call it before importing a node's code."""
+    """Raises Failure unless this system is Linux. Call it before importing a node's code."""
     if sys.platform != "linux":
         raise Failure(
             f"{what} is for a node's machine, and a node runs on Linux only",

@@ -22,9 +22,10 @@ class LoginError(Exception):
 
 
 class SavedLogin:
-    """One cluster's credential. The fields from `client_id` on are for single sign-on.
+    """The token that `quorepo login` saved for one cluster, with the data to refresh it.
 
-    It is no dataclass, because importing that module would delay every git command by a fifth.
+    The fields from `client_id` on are for single sign-on. It is no dataclass, because importing
+    that module would delay every git command by a fifth.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class SavedLogin:
         self.refresh_s, self.expires_s = self.issued_s + life_s / 2, self.issued_s + life_s
 
     def save(self, path: Path) -> None:
-        """Replaces the file atomically. The caller holds the lock."""
+        """Writes the login to `path`, which it replaces atomically. The caller holds the lock."""
         from quorepo.storage.disk.layout import write_durably
 
         # On several lines, so that a copy under another name is refused as a token, and not sent.
@@ -93,7 +94,10 @@ def load_login(path: Path) -> SavedLogin:
 
 @contextlib.contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Locks a login against other processes and threads. Raises OSError, also after a timeout."""
+    """Locks the file of a saved login against other processes and threads.
+
+    Raises OSError, also after a timeout.
+    """
     from filelock import FileLock
 
     with FileLock(path.with_name("lock"), timeout=_LOCK_WAIT_S, mode=0o600):
@@ -120,7 +124,8 @@ def current_token(path: Path) -> str:
 
 
 def make_refresh_due(path: Path, is_refused: Callable[[str], bool]) -> None:
-    """Marks a refused token for refresh at its next use, unless it was already replaced.
+    """Marks the login saved at `path` for a refresh at its next use, if its current token is the
+    one that a server refused.
 
     Raises LoginError or OSError.
     """

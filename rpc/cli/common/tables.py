@@ -40,7 +40,10 @@ class Table:
         self._rows = rows
 
     def plain_lines(self, width: int, *, has_styles: bool) -> list[str] | None:
-        """Returns the lines that rich would print; None unless all are plain and fit."""
+        """Renders the table as the `rich` library would, without using that library.
+
+        Returns None unless every line fits `width`, with one column for each character.
+        """
         rows = [self._columns, *self._rows]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = [self._padded(row, widths) for row in rows]

@@ -60,7 +60,9 @@ def save_new_token(
 
 
 def has_saved_token(path: Path, token_ids: Container[str]) -> bool:
-    """Returns whether the file exists, after finishing an interrupted or concurrent run's work.
+    """Returns whether `path` holds one of the tokens `token_ids`; False if it does not exist.
+
+    It first finishes the save of an interrupted or concurrent `user add --save-token`.
 
     Raises:
         Failure: the file is unreadable, or holds none of these tokens.

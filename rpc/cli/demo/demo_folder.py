@@ -95,18 +95,22 @@ class DemoNode:
 
     @property
     def config(self) -> Path:
+        """The path of the node's configuration file."""
         return self.root / "config" / f"{self.name}.toml"
 
     @property
     def data_dir(self) -> Path:
+        """The path of the node's data directory."""
         return self.root / self.name
 
     @property
     def log(self) -> Path:
+        """The path of the file with the node's log messages."""
         return self.root / "logs" / f"{self.name}.log"
 
     @property
     def pid_file(self) -> Path:
+        """The path of the file with the process id of the node's supervisor."""
         return self.root / "run" / f"{self.name}.pid"
 
     @property
@@ -117,7 +121,7 @@ class DemoNode:
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """The name and the HOST:PORT of each of the node's listeners."""
+        """The name, such as `http`, and the HOST:PORT of each address that the node listens on."""
         return (
             ("http", self.http),
             ("grpc", self.grpc),
@@ -145,6 +149,7 @@ class DemoLayout:
 
     @property
     def token_path(self) -> Path:
+        """The path of the file with the admin's access token."""
         return self.root / "secrets" / "admin-token"
 
     def write_json(self, pids: Sequence[int]) -> None:

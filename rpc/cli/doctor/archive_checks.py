@@ -19,7 +19,7 @@ _NUMBER, _OF_TIER = 16, 17
 
 
 def check_archive(machine: Machine) -> Iterator[Finding]:
-    """Checks the backup's archive.
+    """Checks that this node can read the backup archive, and that it belongs to this cluster.
 
     Only a bad key is an error, because a node serves without its archive.
     """

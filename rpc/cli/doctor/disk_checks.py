@@ -44,7 +44,7 @@ _FILES_BESIDE_PACKS = 512  # connections, databases, journal
 
 
 def core_process(data_dir: Path) -> int | None:
-    """The process that uses a data directory now; None if it is unused."""
+    """Returns the id of the process that holds a data directory's lock; None if it is unlocked."""
     try:
         descriptor = os.open(data_dir / "lock", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -169,7 +169,9 @@ def _noted_error(path: Path, config: Path) -> Finding | None:
 
 
 def core_failure(data_dir: Path) -> last_failure.Failure | None:
-    """Returns why the core last exited, unless that is over."""
+    """Returns the recorded fatal error of the node's core process; None if there is no record, or
+    if it is outdated.
+    """
     failure = last_failure.read_failure(data_dir)
     if failure is None:
         return None
@@ -290,7 +292,7 @@ def check_sync_latency(machine: Machine) -> Iterator[Finding]:
 
 
 def sync_latencies_s(folder: Path) -> list[float]:
-    """Seconds of each of some small synced appends to a nameless file in a folder."""
+    """Measures small appends with fdatasync to a temporary file in `folder`, in seconds each."""
     taken: list[float] = []
     with _nameless(folder) as descriptor:
         started = time.monotonic()
@@ -309,7 +311,7 @@ def _nameless(folder: Path) -> Iterator[int]:
 
 
 def check_free_space(machine: Machine) -> Iterator[Finding]:
-    """Checks the free bytes and inodes against their reserves."""
+    """Checks that the data disk has more free bytes and inodes than the configured reserves."""
     folder = _existing(machine.config.node.data_dir)
     reserve = machine.config.storage.reserve_bytes
     status = os.statvfs(folder)

@@ -1,4 +1,7 @@
-"""Checks whether the one edge process limits a running node. Only reads /proc."""
+"""Checks whether the CPU use of the single edge process is a running node's bottleneck.
+
+Only reads /proc.
+"""
 
 from __future__ import annotations
 

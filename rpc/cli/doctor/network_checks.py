@@ -1,4 +1,4 @@
-"""Checks that need the network: listeners, links between nodes, versions, clocks, health.
+"""The doctor's network checks: listen addresses, links between nodes, versions, clocks, health.
 
 The addresses of the others come from this node's own disk, or from the configuration before it has
 a state; so everything but "do the others hear me" works on a stopped node.
@@ -67,7 +67,9 @@ class Other:
 
 
 def other_nodes(machine: Machine) -> list[Other]:
-    """Returns the peers from the directory on this node's disk, else from cluster.peers."""
+    """Returns the cluster's other nodes, from this node's copy of the directory group's state, or
+    else from the setting cluster.peers.
+    """
     own = machine.config.node.name
     reader = StateReader(GroupLayout(machine.config.node.data_dir, 0))
     with contextlib.closing(reader):

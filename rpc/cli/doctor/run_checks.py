@@ -21,7 +21,9 @@ _OF_CONNECTIONS = (10, 11, 12, 13, 14)
 
 
 def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> Iterator[Finding]:
-    """Runs every check, in order of their numbers. Changes nothing.
+    """Runs all checks of `quorepo doctor` on the node of `config_file`, and yields the findings.
+
+    The checks run in the order of their numbers. Changes nothing.
 
     Args:
         token: for asking the other nodes; empty: one of the node's own, where it can be read.

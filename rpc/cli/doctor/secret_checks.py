@@ -135,7 +135,9 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
 
 
 def check_listener_certificates(machine: Machine) -> Iterator[Finding]:
-    """Checks that the HTTP, gRPC and metrics certificates load and suit clients, and until when."""
+    """Checks that the TLS certificates for HTTP, gRPC and metrics load, that clients would accept
+    them, and when they expire.
+    """
     metrics = EdgeMetrics()
     names = [name for name in ("http", "grpc", "metrics") if getattr(machine.config, name).tls]
     if not names:

@@ -35,7 +35,10 @@ class Accepted(NamedTuple):
 
 
 def api_options(cluster: Cluster, endpoints: tuple[str, ...]) -> ClientOptions:
-    """Returns the API's endpoints and CAs. The user's `endpoints` replace the advertised one."""
+    """Returns the client options for reaching a cluster's gRPC API: its endpoints and CAs.
+
+    The user's `endpoints` replace the advertised one.
+    """
     described = cluster.description
     endpoints = endpoints or _api_address(cluster)
     ca_pem = None
@@ -53,7 +56,9 @@ def _api_address(node: Cluster, *, at_git_host: bool = False) -> tuple[str, ...]
 
 
 def other_endpoints(nodes: Sequence[Cluster], options: ClientOptions) -> Iterator[str]:
-    """Yields the API addresses of other nodes that are safe to use with `options`."""
+    """Yields the API addresses of those `nodes` to which a token can safely be sent: over TLS if
+    `options` has CAs, and otherwise only on this machine.
+    """
     for node in nodes:
         [address] = _api_address(node)
         is_plain = node.url.startswith("http:") and not node.description.api_tls

@@ -23,19 +23,25 @@ _HEADER = b"[include]\n"
 
 
 def settings_file(login_file: Path) -> Path:
-    """Returns the path of a login's git settings. The file exists if the user has consented."""
+    """Returns the path of the gitconfig file that `quorepo login` writes beside `login_file`.
+
+    The file exists if the user has consented.
+    """
     return login_file.with_name("gitconfig")
 
 
 def is_configured(login_file: Path, url: str) -> bool:
-    """Returns whether a login's git settings cover a URL."""
+    """Returns whether the gitconfig file of a saved login sets a credential helper for `url`."""
     path = settings_file(login_file)
     return path.exists() and f"[credential {_quoted(url)}]".encode() in path.read_bytes()
 
 
 def configure(login_file: Path, url: str, ca_file: Path | None, others: Sequence[str] = ()) -> None:
-    """Makes git and git-lfs use the login and the CA for `url`, and for those of the `others` that
-    have no helper of their own. Raises Failure or OSError."""
+    """Configures git and git-lfs to use a saved login and `ca_file` for `url`, and for those URLs
+    in `others` that have no credential helper yet.
+
+    Raises Failure or OSError.
+    """
     from quorepo.storage.disk.layout import write_durably
 
     path = settings_file(login_file)
@@ -87,7 +93,10 @@ def _unclaimed(urls: Sequence[str]) -> Iterator[str]:
 
 
 def unconfigure(login_file: Path) -> None:
-    """Undoes `configure`, if it was done. Raises Failure or OSError."""
+    """Deletes a saved login's gitconfig file, if it exists, and git's include of that file.
+
+    Raises Failure or OSError.
+    """
     path = settings_file(login_file)
     if path.exists():
         path.unlink()  # first, because git ignores an include whose file is missing

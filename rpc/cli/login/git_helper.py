@@ -25,7 +25,10 @@ _REFUSALS_MAX, _SUCCESSION_S = 4, 5
 
 
 def main(login_file: str, action: str) -> None:
-    """Serves one request. `erase` deletes nothing, because a refusal must not end a login."""
+    """Answers one `get`, `store` or `erase` request of git's credential helper protocol.
+
+    `erase` deletes nothing, because a refusal must not end a login.
+    """
     request = sys.stdin.buffer.read().decode(errors="replace").splitlines()
     path = Path(login_file)
     refusals = path.with_name(REFUSALS_FILE)

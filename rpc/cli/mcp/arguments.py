@@ -1,4 +1,4 @@
-"""Simplifies the tools' JSON schemas for MCP hosts, and normalizes the arguments of models."""
+"""Simplifies the tools' JSON schemas for MCP hosts, and normalizes the arguments of tool calls."""
 
 import json
 import re
@@ -25,7 +25,9 @@ def plain_schema(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[st
 
 
 def normalized(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Drops the arguments that mean "default", and strips a leading `/` or `./` from paths."""
+    """Returns an MCP tool call's arguments without null or empty ones that mean "default", and with
+    a leading `/` or `./` stripped from paths.
+    """
     given = {name: value for name, value in arguments.items() if value is not None}
     # An empty expected_oid is not among these: it says that the branch must not exist.
     for name in ("revision", "request_id", "paths", "resolutions"):

@@ -41,7 +41,8 @@ def merged(client: Client, repository: str, branch: str, made: MergeResult) -> A
 
 
 def changed_files(client: Client, repository: str, base: str, head: str, *known: str) -> Answer:
-    """Returns the files that a write changed, and its warnings after the `known` ones.
+    """Builds the part of an MCP tool's result that lists the files changed between the commits
+    `base` and `head`, with the warnings in `known` followed by its own.
 
     An empty base is the first parent. An ApiError becomes a warning, because the write is done.
     """

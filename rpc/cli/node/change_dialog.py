@@ -1,4 +1,4 @@
-"""The steps that all membership commands share: show the plan, confirm, wait for the change."""
+"""The steps that all membership commands share: show the effects, confirm, wait for the change."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def change_document(change: Any) -> dict[str, Any]:
 
 
 def show_plan(plan: Any) -> None:
-    """Prints a plan's effect on each quorum, its steps and its warnings on standard error."""
+    """Prints a proposed membership change on standard error: its effect on each group's majority,
+    its steps and its warnings.
+    """
     for group in plan.groups:
         click.echo(f"group {group.group}: {group.arithmetic}", err=True)
     for number, text in enumerate(plan.steps, start=1):
@@ -194,8 +196,11 @@ def _begun_before(client: Client, request_id: str | None) -> Any:
 
 
 def wait_for_end(settings: Settings, client: Client, change: Any) -> Any:
-    """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
-    meanwhile, this keeps asking it and the other endpoints."""
+    """Polls a membership change until it ends, shows its progress, and returns its last status.
+
+    An interrupt leaves it running, and says so. If the node dies meanwhile, this keeps asking it
+    and the other endpoints.
+    """
     heard_at = time.monotonic()
     try:
         with progress(f"{change.kind} {change.node}") as advance:

@@ -1,4 +1,4 @@
-"""`quorepo node hold`: keeps a node from starting, where single nodes cannot be stopped."""
+"""`quorepo node hold`: keeps a node from starting, on platforms that cannot stop a single node."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ def _ending(expire_time: datetime | None) -> str:
 def emit_new_repository(
     document: Mapping[str, Any], minted: MintedToken | None, output: str, sentence: str
 ) -> None:
-    """Prints what was created, with its URL and token if there is a token."""
+    """Prints a newly created repository, with its URL and token if a token was minted for it."""
     if minted is None:
         emit_done(document, output, sentence)
         return

@@ -122,11 +122,11 @@ class ArchivedState:
         return self._groups[number]
 
     def all_groups(self) -> list[Rebuilt]:
-        """Returns the state of every Raft group, as `group` does."""
+        """Returns every Raft group's archived state, even if the archive lacks some log entries."""
         return [self.group(number) for number in groups_of(self.archive, self.timeline)]
 
     def whole_group(self, number: int) -> Rebuilt:
-        """Returns a Raft group's state.
+        """Returns a Raft group's archived state, but only if the archive lacks none of its log.
 
         Raises ArchiveDamaged if it lacks entries before the moment.
         """

@@ -20,8 +20,11 @@ _WAY_OUT = (
 
 
 def check_kept_objects(client: Client, plan: Plan, *, is_one_of_many: bool) -> None:
-    """Raises Rejected if the refs are right, but objects are missing. If refs change, that may
-    drop the broken history, so the plan only gets a warning."""
+    """Runs fsck on the live repository of a restore if it may have lost objects, and raises
+    Rejected if it has and the restore changes no ref.
+
+    If refs change, that may drop the broken history, so the plan only gets a warning.
+    """
     if not _is_in_doubt(client, plan, is_one_of_many=is_one_of_many):
         return
 

@@ -1,4 +1,4 @@
-"""Reads paths and grants from the running cluster, and restricts a restored copy there."""
+"""Reads paths and grants from the running cluster, and limits access to a restored repository."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class LiveAccess:
     _listings: dict[str, _Roles | None] = dataclasses.field(default_factory=dict)
 
     def path_of(self, key: str, last_known: str, *, was_deleted: bool) -> str:
-        """Returns a repository's path; empty if it is gone, or hidden from the caller."""
+        """Returns the current path of the repository with the id `key`; empty if it is gone, or
+        hidden from the caller.
+        """
         with contextlib.suppress(errors.PermissionDenied):
             live = live_repository(self.client, last_known)
             if live and live.repository_id == key:
@@ -64,7 +66,8 @@ class LiveAccess:
 
 
 def restrict(client: Client, plan: Plan, path: str) -> None:
-    """Sets the grants that limit access to a restored copy, at its temporary `path`.
+    """Sets the grants that keep a restored repository from being more open than its original, while
+    it is still at its temporary `path`.
 
     Raises if one fails.
     """

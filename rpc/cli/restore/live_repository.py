@@ -24,7 +24,10 @@ def live_refs(client: Client, path: str) -> dict[bytes, str]:
 
 
 def live_lfs_files(client: Client, path: str) -> set[bytes]:
-    """Returns the ids of the LFS files; none if listing is denied, as re-uploading is harmless."""
+    """Returns the SHA-256 ids of the LFS files of the repository at `path`.
+
+    The set is empty if listing is denied, as re-uploading is harmless.
+    """
     try:
         return {bytes.fromhex(one.oid_sha256) for one in client.lfs.files(path)}
     except errors.PermissionDenied:
@@ -32,7 +35,7 @@ def live_lfs_files(client: Client, path: str) -> set[bytes]:
 
 
 def head_of(live: Repository) -> bytes:
-    """Returns the repository's HEAD in the form of `ArchivedRepository.head`."""
+    """Returns the name of the branch that HEAD points to, or the commit id of a detached HEAD."""
     return live.detached_head_oid.encode() or live.head
 
 

@@ -1,4 +1,4 @@
-"""Pushes the objects that a plan's refs reach and its repository lacks."""
+"""Pushes the git objects that a repository's restored refs need and the running cluster lacks."""
 
 from __future__ import annotations
 
@@ -62,8 +62,11 @@ class ObjectPush:
         return (*tips, *(oid for oid in unsure if oid.hex() not in lacking))
 
     def send(self, *, atomic: bool) -> list[RefChange]:
-        """Stores the objects and makes the plan's changes. Returns the changes that are left for
-        the API, because a push can neither touch a hidden ref nor delete HEAD's branch."""
+        """Pushes the missing objects and the ref changes of a repository's restore.
+
+        Returns the changes that are left for the API, because a push can neither touch a hidden ref
+        nor delete HEAD's branch.
+        """
         changes = left = self._plan.changes
         if any(change.new_oid for change in changes):
             done = self._push(changes, self._objects, self._wants, atomic=atomic)

@@ -36,7 +36,7 @@ _UNSEEN = (errors.PermissionDenied, errors.NotFound)
 
 @dataclasses.dataclass
 class Refusals:
-    """Checks the plans of one restore against the running cluster's grants, rules and quotas."""
+    """Predicts whether the running cluster's grants, rules or quotas would refuse a restore."""
 
     client: Client
     live: LiveAccess
@@ -48,7 +48,8 @@ class Refusals:
     _added: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
 
     def check(self, plan: Plan) -> None:
-        """Raises if the node would refuse the plan; adds cautions for what cannot be predicted.
+        """Raises if the cluster would refuse one repository's restore, and adds to `plan` a caution
+        for each refusal that cannot be predicted.
 
         Raises Failure for a refusal, InvalidArgument for a path that is too long, and ApiError.
         """

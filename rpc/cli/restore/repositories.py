@@ -1,4 +1,4 @@
-"""`quorepo restore --repository|--below`: shows the plan, asks for confirmation, and restores."""
+"""`quorepo restore --repository` and `--below`: shows the changes, asks, and restores."""
 
 from __future__ import annotations
 

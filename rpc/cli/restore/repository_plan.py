@@ -54,19 +54,23 @@ class Plan:
     overrides_rules: bool = False  # the rollback asks the node to pass the rules that protect refs
 
     def leave_out(self, subject: str, why: str) -> None:
-        """Removes a subject's grant from the plan, and notes why it is not restored."""
+        """Drops the grant for the user or group `subject` from those that the restore will set, and
+        adds a note with the reason `why`.
+        """
         role = self.restrictions.pop(subject)
         self.notes.append(f"not restored: grant {role} for {subject}, because {why}")
 
     @property
     def unfinished_prefix(self) -> str:
-        """The prefix of `unfinished_path` that all restores of this repository to `path` share."""
+        """The common prefix of the temporary paths that any restore of this repository to the same
+        destination uses.
+        """
         folder = "".join(self.path.rpartition("/")[:2])
         return f"{folder}.restoring-{_digest(self.former.row.repository_id, self.path)}-"
 
     @property
     def unfinished_path(self) -> str:
-        """The temporary path at which a new repository is filled."""
+        """The temporary path at which a restore fills a new repository before renaming it."""
         former, row = self.former, self.former.row
         moment = _digest(former.refs(), former.head, row.description, row.read_only)
         return self.unfinished_prefix + moment
@@ -120,7 +124,9 @@ def _digest(*values: object) -> str:
 
 
 def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
-    """Returns a plan with the ref changes, packs and LFS files that make `path` match `former`."""
+    """Compares the archived repository `former` with the live one at `path`, and returns the ref
+    changes, packs and LFS files needed to restore it.
+    """
     live = live_repository(client, path)
     then, now = former.refs(), live_refs(client, path) if live else {}
     changes = [
@@ -143,7 +149,11 @@ def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
 
 
 def plan_restore(client: Client, former: ArchivedRepository, new_path: str | None) -> Plan:
-    """Plans one repository's restore. Raises Rejected if it must not write to the path."""
+    """Works out the changes that restore the archived repository `former`, to `new_path` or else to
+    its old path.
+
+    Raises Rejected if it must not write to the path.
+    """
     plan = compare(client, former, new_path or former.path)
     live = plan.live
     if live is None:

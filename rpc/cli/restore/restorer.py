@@ -1,9 +1,9 @@
-"""Carries out a restore plan. Each step starts from what the cluster has, so a rerun resumes.
+"""Restores one repository from the backup into the running cluster.
 
-A new repository is restricted and filled under a temporary path, and then renamed. That path lies
-in the same folder, so the same grants, rules and callbacks check its content. Only the
-push of an admin of `/` is exempt there, from the rules that protect refs. A rollback in place is
-exempt only if that admin asks for it.
+Each step starts from what the cluster has, so a rerun resumes. A new repository is restricted and
+filled under a temporary path, and then renamed. That path lies in the same folder, so the same
+grants, rules and callbacks check its content. Only the push of an admin of `/` is exempt there,
+from the rules that protect refs. A rollback in place is exempt only if that admin asks for it.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Restorer:
     revision: Revision | None = None  # of the transaction that changed the refs in place
 
     def run(self) -> None:
-        """Creates or updates the repository as the plan says."""
+        """Creates or updates the live repository so that it matches the archived one."""
         # Windows deletes no mapped pack. What stays goes with the scratch folder.
         with tempfile.TemporaryDirectory(dir=self.scratch, ignore_cleanup_errors=True) as folder:
             if self.plan.action == "create":
@@ -198,7 +198,11 @@ def _needs_push(plan: Plan) -> bool:
 
 
 def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> PackSet:
-    """Downloads the plan's packs into `folder` and opens them. Raises ArchiveDamaged."""
+    """Downloads the packs that a repository's restore needs from the archive into `folder`, and
+    opens them.
+
+    Raises ArchiveDamaged.
+    """
     log, object_format = plan.former.group.log, plan.former.object_format
     layout = GroupLayout(folder, log.group)
     layout.quarantine.mkdir(parents=True)

@@ -48,7 +48,7 @@ class _Original:
 
 @dataclasses.dataclass
 class Restrictions:
-    """Adds to a plan the grants that limit access to a restored copy, and notes on access.
+    """Works out the grants that keep a restored repository from being more open than its original.
 
     A repository may have been withdrawn later because of what it contained at the restored moment.
     """
@@ -60,7 +60,8 @@ class Restrictions:
     _ends: dict[tuple[int, int], Rebuilt | str] = dataclasses.field(default_factory=dict)
 
     def add_to(self, plan: Plan) -> None:
-        """Adds the grants and notes to one plan.
+        """Adds to one repository's restore plan the grants that limit access to the restored copy,
+        and notes for the user on its access.
 
         Raises Unavailable if the archive cannot be read now, and ApiError.
         """

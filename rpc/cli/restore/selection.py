@@ -96,7 +96,9 @@ class Selection:
         raise not_found_error(archived, self.path)
 
     def latest(self, archive: Archive, scratch: Path, stack: ExitStack) -> ArchivedState | None:
-        """Returns the archive's newest state, unless that is the selected one."""
+        """Returns the archive's newest state; None if the user chose no time or timeline, so that
+        the restore already reads that state.
+        """
         if self.at is None and self.timeline is None:
             return None
         return ArchivedState(archive, timeline_at(archive, LATEST), LATEST, scratch, stack)

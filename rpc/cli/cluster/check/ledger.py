@@ -1,4 +1,4 @@
-"""Records the check's pushes and reads, to detect lost writes, stale reads and outages.
+"""Records the pushes and reads of `cluster check`, to find lost writes, stale reads and outages.
 
 Does no I/O and reads no clock.
 """
@@ -18,10 +18,10 @@ _OUTAGE_S_MIN = 1.0  # a shorter wait without a failure is only latency
 
 
 class Branch:
-    """A chain of commits with one writer. The commits are numbered, and the root is 0.
+    """The commits that `quorepo cluster check` pushes to one test branch, from a single writer.
 
-    Each push requires its parent as the old value, so no later push can hide a lost one, and the
-    last tip accounts for the whole history.
+    The commits are numbered, and the root is 0. Each push requires its parent as the old value, so
+    no later push can hide a lost one, and the last tip accounts for the whole history.
     """
 
     def __init__(self, name: str, root: bytes) -> None:
@@ -35,12 +35,12 @@ class Branch:
         return len(self._acknowledged)
 
     def append(self, oid: bytes) -> None:
-        """Adds the next commit, before it is pushed."""
+        """Records the id of the test branch's next commit, before that commit is pushed."""
         self._oids += oid + b" "
         self._acknowledged.append(False)
 
     def oid(self, number: int) -> bytes:
-        """Returns a commit's id."""
+        """Returns the id of the test branch's commit at position `number`; the root is 0."""
         return bytes(self._oids[number * _RECORD_BYTES : (number + 1) * _RECORD_BYTES - 1])
 
     def acknowledge(self, number: int) -> None:
@@ -49,7 +49,9 @@ class Branch:
         self.floor = max(self.floor, number)
 
     def observe(self, refs: Mapping[bytes, bytes]) -> int:
-        """Records the branch's tip in `refs`, and returns that commit's number; -1 if missing."""
+        """Looks up this branch's tip in the advertised `refs`, records it as seen, and returns its
+        position in the branch's history; -1 if the branch is missing.
+        """
         if self.ref not in refs:
             return -1
         number, rest = divmod(self._oids.rfind(refs[self.ref] + b" "), _RECORD_BYTES)
@@ -59,13 +61,15 @@ class Branch:
         return number
 
     def acknowledged_after(self, number: int) -> int:
-        """Counts the acknowledged pushes that a branch with this tip lacks."""
+        """Counts the acknowledged pushes of the commits after position `number` in this branch."""
         return self._acknowledged.count(True, number + 1)
 
 
 @dataclasses.dataclass(slots=True)
 class Tally:
-    """The outcomes of one listener's pushes, or of its reads."""
+    """The success and failure counts and the latencies of the pushes, or of the reads, that
+    `quorepo cluster check` sends to one server address.
+    """
 
     ok: int = 0
     failed: int = 0
@@ -76,13 +80,19 @@ class Tally:
     latencies_ms: Counter[float] = dataclasses.field(default_factory=Counter)
 
     def succeed(self, took_s: float) -> None:
-        """Counts a success. Three digits of its latency are kept, which bounds the memory."""
+        """Counts a successful request.
+
+        Three digits of its latency are kept, which bounds the memory.
+        """
         self.ok += 1
         self.is_failing, self.waiting_since_s = False, math.inf
         self.latencies_ms[float(f"{took_s * 1000:.3g}")] += 1
 
     def fail(self, cause: str, *, is_unknown: bool = False) -> None:
-        """Counts a failure or an unknown outcome, and keeps the first causes and the last."""
+        """Counts a request that failed or has an unknown outcome, and records its `cause`.
+
+        Only the first few causes and the last are kept.
+        """
         if is_unknown:
             self.unknown += 1
         else:
@@ -125,14 +135,14 @@ class StaleReads:
 
 
 class Outage:
-    """Measures the longest time in which no push through any of these listeners succeeded."""
+    """Measures the longest time in which no push succeeded at any of a set of server addresses."""
 
     def __init__(self, pushes: Sequence[Tally]) -> None:
         self._pushes = pushes
         self.longest_s = 0.0
 
     def is_ongoing(self) -> bool:
-        """Returns whether the last push of every listener failed."""
+        """Returns whether the last push failed at every server address that is watched."""
         return all(one.is_failing for one in self._pushes)
 
     def has_failures(self) -> bool:
@@ -140,7 +150,10 @@ class Outage:
         return any(one.failed or one.unknown for one in self._pushes)
 
     def update(self, now_s: float) -> None:
-        """Extends the outage until now. Call it before a success is counted, and at the end."""
+        """Updates the longest time without a successful push, counting until `now_s`.
+
+        Call it before a success is counted, and at the end.
+        """
         length_s = now_s - max(one.waiting_since_s for one in self._pushes)
         if length_s >= _OUTAGE_S_MIN or self.is_ongoing():
             self.longest_s = max(self.longest_s, length_s)

@@ -1,4 +1,7 @@
-"""Chooses the listeners to check, and connects to them. A request never fails over to another."""
+"""Chooses the HTTP, gRPC and SSH addresses that `cluster check` tests, and connects to them.
+
+A request never fails over to another.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,10 @@ def exposes_token(url: str) -> bool:
 def choose_listeners(
     nodes: Sequence[NodeStatus], left_out: Mapping[str, str], *, has_tls: bool
 ) -> tuple[list[Listener], list[str]]:
-    """Returns the nodes' listeners, and what is skipped. `left_out` maps protocols to reasons."""
+    """Returns the nodes' HTTP, gRPC and SSH addresses to test, and a note on each skipped one.
+
+    `left_out` maps the protocols to skip to the reasons.
+    """
     nodes = [node for node in nodes if node.member != "removed"]
     listeners = []
     skipped = []
@@ -91,7 +97,7 @@ def choose_listeners(
 
 
 class Connector:
-    """Opens a new connection to the scratch repository for each push or fetch, as git does."""
+    """Opens a new connection for each push or fetch of `quorepo cluster check`, as git does."""
 
     def __init__(self, options: ClientOptions, path: str, ssh_command: Sequence[str]) -> None:
         self._options, self._path, self._ssh_command = options, path, ssh_command
@@ -102,7 +108,11 @@ class Connector:
     async def connect(
         self, listener: Listener, service: Service, transfer_s: float
     ) -> AsyncIterator[Connection]:
-        """Yields a connection that may be used for `transfer_s`. Raises RequestFailed."""
+        """Yields a connection to a git service at one server address, which times out after
+        `transfer_s` seconds.
+
+        Raises RequestFailed.
+        """
         connect = {"http": self._http, "grpc": self._grpc, "ssh": self._ssh}[listener.protocol]
         try:
             async with (

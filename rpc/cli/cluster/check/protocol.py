@@ -1,7 +1,7 @@
-"""Builds and parses the messages of git's protocol (version 0) that the check uses. Does no I/O.
+"""Builds and parses the messages of git's protocol (version 0) for `quorepo cluster check`.
 
-dulwich's parsers of refs and reports accept an empty answer. The check would take that for a stale
-read, so it uses neither.
+Does no I/O. dulwich's parsers of refs and reports accept an empty answer. The check would take that
+for a stale read, so it uses neither.
 """
 
 from __future__ import annotations

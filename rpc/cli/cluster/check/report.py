@@ -18,7 +18,10 @@ def make_report(
     *,
     is_interrupted: bool,
 ) -> dict[str, Any]:
-    """Returns the results. `final_refs` is a linearizable read after the run, if one succeeded."""
+    """Builds the report of `quorepo cluster check`, with its problems and its verdict.
+
+    `final_refs` is a linearizable read after the run, if one succeeded.
+    """
     probes = [*run.probes, *run.large]
     lost, problems = _count_lost_pushes(probes, final_refs)
 

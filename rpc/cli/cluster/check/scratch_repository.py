@@ -1,4 +1,4 @@
-"""Creates, reads and removes the check's repository through the API, with failover."""
+"""Creates, reads and removes the repository of `cluster check` through the API, with failover."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from quorepo.types import RefUpdate, Signature
 
 
 class ScratchRepository:
-    """A temporary repository. It expires by itself in case this process is killed."""
+    """The temporary repository that `quorepo cluster check` pushes to.
+
+    It expires by itself in case this process is killed.
+    """
 
     def __init__(self, client: Client, path: str) -> None:
         self.path = path
@@ -32,7 +35,10 @@ class ScratchRepository:
         return root.commit_oid.encode()
 
     def create_branches(self, refs: Iterable[bytes], root: bytes) -> None:
-        """Creates the branches. Pushes only move them, so none can recreate the repository."""
+        """Creates each of `refs` at the commit `root`.
+
+        Pushes only move them, so none can recreate the repository.
+        """
         self._client.refs.update(self.path, [RefUpdate(ref, root.decode(), "") for ref in refs])
 
     def read_refs(self) -> dict[bytes, bytes] | None:

@@ -1,4 +1,4 @@
-"""Generates the load of `quorepo cluster check`: pushes and fetches through all listeners.
+"""Generates the load of `quorepo cluster check`: pushes and fetches at every tested address.
 
 Each listener has its own tasks, so none can stall another.
 """
@@ -26,7 +26,7 @@ _POLL_S = 0.1
 
 
 class Probe:
-    """Pushes commits of one size through one listener, and fetches from that listener."""
+    """A test client that pushes commits of one size to one server address, and fetches from it."""
 
     def __init__(
         self, connector: Connector, listener: Listener, branch: Branch, size_bytes: int
@@ -67,7 +67,9 @@ class Probe:
             self.branch.append(oid)
 
     async def read(self, branches: Sequence[Branch], timeout_s: float, tally: Tally) -> None:
-        """Lists the refs, and fetches and verifies all commits that are new to this listener."""
+        """Lists the refs at this probe's server address, and fetches and verifies the commits of
+        `branches` that it has not fetched before.
+        """
         floors, began_s = {one: one.floor for one in branches}, time.monotonic()
         try:
             connection = self._connector.connect(self.listener, "git-upload-pack", timeout_s)
@@ -95,7 +97,7 @@ class Probe:
 
 
 class Workload:
-    """One run of the check's pushes and fetches.
+    """The pushes and fetches of one run of `quorepo cluster check`.
 
     Without a duration, each listener gets a few pushes, or stops at a failure.
     """
@@ -128,7 +130,7 @@ class Workload:
         self._is_writing = True
 
     async def run(self, is_interrupted: Callable[[], bool]) -> None:
-        """Runs until the work is done or interrupted."""
+        """Runs the test pushes and fetches until they are done, or `is_interrupted` is true."""
         work = asyncio.create_task(self._work())
         while not work.done():
             if is_interrupted() and not work.cancelling():
