@@ -105,7 +105,8 @@ def issue_files(
     folder: Path,
     now: datetime.datetime,
 ) -> list[Path]:
-    """Issues a node's or a listener's certificate; writes it, its key and the CA to `folder`.
+    """Issues a TLS certificate for a cluster node or for a server that clients connect to, and
+    writes it, its key and the CA to `folder`.
 
     Raises:
         ConfigError: the CA's key is missing, a name is invalid, or a file already exists.

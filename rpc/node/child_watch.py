@@ -29,7 +29,7 @@ class ChildWatch:
         self._reading, self.writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Closes both ends of the pipe."""
+        """Closes both ends of the pipe that carries the child's heartbeats."""
         os.close(self._reading)
         os.close(self.writing)
 

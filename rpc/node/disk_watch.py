@@ -88,12 +88,13 @@ class DiskWatch:
         self.is_settled = False  # the note is durable, or none is needed
 
     def close(self) -> None:
-        """Closes both ends of the pipe."""
+        """Closes both ends of the pipe through which the node's processes report I/O errors."""
         os.close(self.reading)
         os.close(self.writing)
 
     async def settle(self, stop_requested: asyncio.Event) -> None:
-        """Reads the reported I/O errors, and records a disk error among them.
+        """Reads the I/O errors that the node's processes reported, and records on disk if one of
+        them means that the disk has failed.
 
         Returns once the node may safely restart, or soon after `stop_requested`.
         """

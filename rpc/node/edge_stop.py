@@ -68,7 +68,10 @@ class EdgeStop:
             handing_over.cancel()
 
     async def close(self) -> None:
-        """Stops the servers, and gives the remaining requests a short grace time (step 3)."""
+        """Stops the edge's servers, and gives the remaining requests a short grace time.
+
+        This is step 3 of the shutdown.
+        """
         self.edge.base.job_runner.begin_stop()
         self.edge.base.stopping.set()
 

@@ -79,7 +79,10 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
 
 
 def certificate_warnings(config: NodeConfig) -> Iterator[str]:
-    """Yields why clients may refuse the certificates of the listeners whose files load."""
+    """Yields the reasons why clients may reject the node's HTTP, gRPC or metrics certificates.
+
+    Certificates whose files do not load are skipped.
+    """
     for name in ("http", "grpc", "metrics"):
         tls = getattr(config, name).tls
         if tls is None or tls.certificate_file is None:

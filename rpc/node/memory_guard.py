@@ -29,7 +29,10 @@ _URGENT_BYTES = -24 * MIB  # half of the safety margin is gone, so even a new wo
 
 
 async def guard_memory(limits: MemoryLimits, workers: int) -> None:
-    """Watches the free memory until it is cancelled; the less is free, the more often it looks."""
+    """Kills the node's largest job whenever its cgroup is about to run out of memory.
+
+    It runs until it is cancelled, and checks more often as less memory is free.
+    """
     fill_rate = _FILL_BYTES_PER_S * min(usable_cores(), workers + 2)
     while True:
         free = limits.free_bytes()

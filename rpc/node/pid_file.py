@@ -1,7 +1,7 @@
-"""The file that names a running node's supervisor, and finding that process safely again.
+"""Writes the pid file of a node's supervisor, and finds that process safely from the file.
 
 Owns the file's format and its lock: a supervisor holds the lock as long as it lives, so one
-configuration runs once. Must not know why a caller looks for the process.
+configuration runs once.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class RunningNode:
         return named and _start_time(self.pid) == self.started
 
     def send(self, signal_number: signal.Signals) -> bool:
-        """Signals exactly this process; False when it is gone."""
+        """Sends a signal to the supervisor, never to a reuser of its pid; False if it is gone."""
         try:
             if not hasattr(os, "pidfd_open"):  # conda-forge's Python, built for old systems
                 if not self.is_alive():
@@ -73,7 +73,8 @@ class RunningNode:
 
 @contextlib.contextmanager
 def pid_file(path: Path, config: str, wait_s: float = 5.0) -> Iterator[None]:
-    """Names this process in `path` as the supervisor of the node configured by `config`.
+    """Locks the pid file at `path` for the `with` body, and records this process in it as the
+    supervisor of the node configured by `config`.
 
     Args:
         path: Where to write; its folder is made when missing.
@@ -98,7 +99,7 @@ def pid_file(path: Path, config: str, wait_s: float = 5.0) -> Iterator[None]:
 
 
 def find_running(path: Path) -> RunningNode | None:
-    """The live supervisor that `path` names, verified through /proc; None when there is none."""
+    """Returns the supervisor process in the pid file `path`, if /proc shows that it still runs."""
     try:
         content = json.loads(path.read_bytes())
         node = RunningNode(int(content["pid"]), str(content["config"]), int(content["started"]))

@@ -108,7 +108,9 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
 
 
 def mount_problems(data_dir: Path) -> Iterator[MachineProblem]:
-    """Yields a problem if folders that must be on one mount are on different ones."""
+    """Yields a problem if folders of the data directory between which the node renames or links
+    files are on different mounts.
+    """
     layout = GroupLayout(data_dir, GROUP_STORAGE)
     try:
         stranded = next(folders_on_other_mounts(layout, (point for point, _ in _mounts())), None)

@@ -86,7 +86,8 @@ def new_ca_warning(config: NodeConfig) -> str:
 
 
 def unused_secret_warning(config: NodeConfig) -> str:
-    """Returns the warning that a new node's certificate is not from its bootstrap secret, or "".
+    """Returns a warning if a new node ignores its bootstrap secret because it already has a
+    certificate from a CA that was not derived from that secret; else "".
 
     That is no error, because founders may bring certificates from a CA of their own.
     """

@@ -178,7 +178,7 @@ class Supervisor:
         self._starting = 0  # processes whose ids are not known yet
 
     async def run(self) -> int:
-        """Starts everything and returns the node's exit code once everything has ended.
+        """Starts the node's processes, and returns the node's exit code once all have ended.
 
         Must run on the main thread: the kernel ties a child's life to the thread that started it.
         """
