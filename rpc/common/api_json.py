@@ -46,9 +46,10 @@ def to_text(data: bytes) -> str:
 
 
 def from_text(text: str) -> bytes:
-    """Encodes a text of `to_text` back to its bytes.
+    """Encodes a text as UTF-8, and turns the escapes of invalid bytes back into those bytes.
 
-    It also takes Python's U+DC80 to U+DCFF, as arguments have them.
+    This is the inverse of `to_text`. It also takes Python's U+DC80 to U+DCFF, as arguments have
+    them.
 
     Raises:
         UnicodeEncodeError: the text has another lone surrogate.
@@ -106,7 +107,9 @@ def _shown(field: Any, value: Any, _json_path: str) -> Any:
 
 
 def documents_in(source: bytes | str) -> list[Any]:
-    """The JSON values of a text, one after another. Bytes are decoded by `decode_text`.
+    """Parses a sequence of concatenated JSON values, and returns them as a list.
+
+    Bytes are decoded by `decode_text`.
 
     Raises:
         ValueError: names the field and never quotes a value, which may be a secret.
@@ -176,7 +179,9 @@ def _standard(descriptor: Any, document: Any, json_path: str) -> dict[str, Any]:
 
 
 def keep_zone(descriptor: Any, document: dict[str, Any]) -> None:
-    """Sets a Signature's missing `utc_offset_minutes` from its time, whose zone protobuf drops."""
+    """Fills a missing `utc_offset_minutes` in the JSON of a commit's author or committer from the
+    time zone of its `time`, which protobuf would drop.
+    """
     if descriptor.full_name != _SIGNATURE or not isinstance(time := document.get("time"), str):
         return
     key = "utcOffsetMinutes" if "utcOffsetMinutes" in document else "utc_offset_minutes"

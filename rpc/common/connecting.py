@@ -33,7 +33,8 @@ def resolve(host: str, port: int) -> list[Any]:
 
 
 def connect_to_first(addresses: Sequence[Any], timeout_s: float | None) -> socket.socket:
-    """Connects to one of the entries of `resolve`, without another query to DNS.
+    """Opens a TCP connection to the first of these `getaddrinfo` results that answers, without
+    another DNS query.
 
     `timeout_s` is for all attempts together, and becomes the socket's timeout.
     Raises TimeoutError, or the OSError of the last attempt that failed.

@@ -1,4 +1,4 @@
-"""Parses git's command and splits its requests, in the stateful protocol that it uses over SSH.
+"""Parses the command that a git client runs over SSH, and splits its stream into requests.
 
 HTTP and gRPC carry one request at a time. Over SSH a client waits for the response, and continues
 on the same stream. The SSH server and `quorepo transfer` use this module.
@@ -56,11 +56,13 @@ class Sections:
 
     @property
     def is_begun(self) -> bool:
-        """Whether a section has arrived only in part, so that an end of the input is an error."""
+        """Whether part of a request has arrived without its flush packet, so that an end of the
+        input now is an error.
+        """
         return bool(self._taken or self._reader.pending_bytes)
 
     def feed(self, data: bytes) -> None:
-        """Adds received bytes."""
+        """Appends bytes received from the git client to the buffer."""
         self._reader.feed(data)
 
     def take(self, *, or_done: bool = False) -> bytes | None:
@@ -94,7 +96,7 @@ class Commands(NamedTuple):
 
     @property
     def has_options(self) -> bool:
-        """Whether a section of push options follows."""
+        """Whether the client announced push options, which follow the push's ref commands."""
         return b"push-options" in self.capabilities
 
 

@@ -1,6 +1,6 @@
-"""Reads and updates objects of the pod's own namespace, as the pod's service account.
+"""Reads and updates Kubernetes objects in the pod's namespace, as the pod's service account.
 
-Must not know what the objects mean. The calls block.
+The calls block.
 """
 
 from __future__ import annotations
@@ -27,12 +27,15 @@ _TIMEOUT_S = 5.0
 
 
 def get(resource: str, name: str) -> dict[str, Any] | None:
-    """The object; None: there is none. Raises Unavailable."""
+    """Returns the Kubernetes object of this resource type and name; None if there is none.
+
+    Raises Unavailable.
+    """
     return _call("GET", resource, name, None, http.HTTPStatus.NOT_FOUND)
 
 
 def update(resource: str, changed: dict[str, Any]) -> bool:
-    """Writes an object of `get` back. False: another writer came first.
+    """Writes back a modified Kubernetes object; returns False if another writer came first.
 
     Raises:
         Unavailable: the object may have been written all the same.

@@ -1,4 +1,4 @@
-"""Decides whether an address is a loopback address, for both listeners and clients.
+"""Decides whether an address is a loopback address, for both servers and clients.
 
 Clients import it before anything heavy: standard library only.
 """

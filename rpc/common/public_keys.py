@@ -1,4 +1,4 @@
-"""The text of a public key file, however it was saved, for the client and for the node.
+"""Extracts the text of a public key from a file, however it was saved, for client and node.
 
 Owns the forms of a file, and must not check the key in it. Errors never repeat the text, which may
 be a private key. Their messages continue after a subject: "this is a private key".
@@ -47,12 +47,15 @@ CERTIFICATE = (
 
 
 def holds_public_key(text: str) -> bool:
-    """Whether a text contains a public key or a certificate, even a cut or unusable one."""
+    """Returns whether a text contains a public key or certificate, even a truncated or bad one."""
     return bool(_ANY_PUBLIC.search(text))
 
 
 def public_lines(content: str | bytes, wanted: str) -> list[str]:
-    """The lines that are not empty. Raises ValueError for a private key; it ends with `wanted`."""
+    """Returns the non-empty lines of a public key file, stripped.
+
+    Raises ValueError for a private key, with a message that ends with `wanted`.
+    """
     if isinstance(content, bytes):
         content = decode_text(content, "replace")  # a comment may have another encoding
     if found := _PRIVATE.search(content):
@@ -62,7 +65,10 @@ def public_lines(content: str | bytes, wanted: str) -> list[str]:
 
 
 def openpgp_block(content: str | bytes) -> str:
-    """An armored OpenPGP key without its comments; empty for other text. Raises ValueError."""
+    """Returns the armored OpenPGP public key in `content`, without comments; empty if it has none.
+
+    Raises ValueError.
+    """
     if isinstance(content, bytes) and _BINARY_OPENPGP.match(content):
         raise ValueError("is a binary OpenPGP key; export it with `gpg --armor --export KEY`")
     lines = public_lines(content, f"{_WANTED}, or the output of `gpg --armor --export KEY`")
@@ -98,7 +104,7 @@ def openssh_line(content: str | bytes) -> str:
 
 
 def as_label(name: str) -> str:
-    """Returns the name or comment in a key as a valid label."""
+    """Turns a public key's name or comment into a display label: truncated and printable."""
     return "".join(c if c.isprintable() else " " for c in name[:LABEL_CHARACTERS_MAX])
 
 

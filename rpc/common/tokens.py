@@ -1,4 +1,4 @@
-"""Creates and hashes access tokens, and finds where single sign-on starts."""
+"""Creates and hashes access tokens, and finds an OpenID Connect provider's device endpoint."""
 
 from __future__ import annotations
 
