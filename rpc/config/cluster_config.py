@@ -172,7 +172,7 @@ class ClusterSection(Section):
 
     @property
     def join_hosts(self) -> list[str]:
-        """The hosts of `join`, in lower case and without a final dot."""
+        """The host names in the setting cluster.join, in lower case and without a final dot."""
         return [split_address(address)[0].lower().rstrip(".") for address in self.join]
 
     @property
@@ -188,7 +188,9 @@ class ClusterSection(Section):
         )
 
     def files(self) -> list[tuple[str, Path | None]]:
-        """Returns the files that must survive an emptied data directory, each with its key."""
+        """Returns the TLS and secret files that must survive an emptied data directory, each with
+        the configuration key that names it.
+        """
         return [
             ("cluster.tls.ca_file", self.tls.ca_file),
             ("cluster.tls.certificate_file", self.tls.certificate_file),

@@ -1,4 +1,4 @@
-"""Applies environment variables to a node's configuration, and reports each value's origin.
+"""Applies environment variables to a node's configuration, and reports where each value was set.
 
 `QUOREPO_STORAGE__RESERVE_BYTES=0` is `[storage] reserve_bytes`, `QUOREPO_CLUSTER__TLS__CA_FILE` is
 `[cluster.tls] ca_file`: two underscores stand between section and key, so the variables of the
@@ -56,7 +56,7 @@ def _value(text: str) -> object:
 def effective(
     config: BaseModel, data: Mapping[str, Any], variables: Mapping[str, str]
 ) -> Iterator[dict[str, Any]]:
-    """Yields every setting with its effective value and its origin, with secrets masked.
+    """Yields every setting with its effective value and where that was set, with secrets masked.
 
     Args:
         data: the content of the file, the environment's values included.

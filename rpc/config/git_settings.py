@@ -113,7 +113,7 @@ class GitSection(BaseModel):
 
     @property
     def hidden_prefixes(self) -> tuple[bytes, ...]:
-        """`hidden_refs` as bytes."""
+        """The prefixes of the refs that are hidden from git clients (git.hidden_refs), as bytes."""
         return tuple(prefix.encode() for prefix in self.hidden_refs)
 
 

@@ -27,7 +27,8 @@ def full_names(joined: Sequence[str]) -> list[str]:
 
 
 def default_host(joined: Sequence[str], public_host: str, certificates: Iterable[Path]) -> str:
-    """Returns the name that a node advertises for a wildcard listener, without advertise.host.
+    """Returns the host name that a node advertises if it listens on a wildcard address such as
+    0.0.0.0, and advertise.host is not set.
 
     That is the full name if the configuration shows that others use it, else the host name.
 

@@ -68,7 +68,7 @@ class ListenSection(Section):
         return self
 
     def raft_address(self) -> tuple[str, int]:
-        """Host and port of `raft`; port 0 is any free one."""
+        """The host and port of listen.raft, or else listen.peer's host and 0 for any free port."""
         return split_address(self.raft) if self.raft else (split_address(self.peer)[0], 0)
 
 

@@ -93,7 +93,9 @@ class NodeConfig(Section):
     tier: TierSection = Field(default_factory=lambda: TierSection())
 
     def own_join_hosts(self) -> list[str]:
-        """Returns the hosts of cluster.join from which this machine's full name may be inferred."""
+        """Returns the hosts in the setting cluster.join that may be used to infer this machine's
+        fully qualified domain name.
+        """
         hosts = self.cluster.join_hosts
         if self.cluster.bootstrap_expect or self.node.name == machine_host():
             return hosts
@@ -101,7 +103,9 @@ class NodeConfig(Section):
         return [host for host in hosts if not host.startswith(f"{machine_host()}.")]
 
     def default_host(self) -> str:
-        """Returns the host to advertise for a wildcard listener if advertise.host is not set."""
+        """Returns the host name that the node advertises if it listens on a wildcard address such
+        as 0.0.0.0, and advertise.host is not set.
+        """
         if self.cluster.peers:  # it must list the very address that this node advertises
             return machine_host()
 
@@ -214,7 +218,9 @@ def load_config(
 def load_with_origins(
     path: Path | str, environment: Mapping[str, str] | None = None, *, text: str | None = None
 ) -> tuple[NodeConfig, list[dict[str, Any]]]:
-    """Loads the configuration; also returns each setting's value and origin (see `effective`).
+    """Loads a node's configuration, and also returns each setting's value and where it was set.
+
+    `effective` describes that list.
 
     Raises:
         ConfigError: as `load_config`.

@@ -133,7 +133,7 @@ class PushSection(Section):
         return prefix
 
     def lands(self, ref: bytes) -> bool:
-        """Returns whether the ref is `land_prefix` or below it."""
+        """Returns whether a push to `ref` is a landing: `ref` is push.land_prefix or below it."""
         return bool(self.land_prefix) and (ref + b"/").startswith(f"{self.land_prefix}/".encode())
 
 

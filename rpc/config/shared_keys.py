@@ -29,7 +29,10 @@ SHARED_KEYS = (
 
 
 def safeguards_of(config: NodeConfig) -> Safeguards:
-    """Returns the hidden refs and retentions, for which all nodes use the strictest member's."""
+    """Returns this node's settings for hidden refs and for how long data is kept before deletion.
+
+    For these settings, all nodes use the strictest member's value.
+    """
     storage = config.storage
     return Safeguards(
         hidden_refs=config.git.hidden_refs,
@@ -43,7 +46,10 @@ def safeguards_of(config: NodeConfig) -> Safeguards:
 
 
 def shared_digests(config: NodeConfig) -> dict[str, bytes]:
-    """Returns a digest of each shared key's value. Raises OSError if a key file is unreadable."""
+    """Returns a digest of the value of each configuration key that must agree on all nodes.
+
+    Raises OSError if a key file is unreadable.
+    """
     return {key: value_digest(operator.attrgetter(key)(config)) for key in SHARED_KEYS}
 
 
