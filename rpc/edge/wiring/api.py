@@ -1,4 +1,4 @@
-"""Builds the API's read services, and wraps handlers, for the edge and for each front."""
+"""Builds the API's read services and its table of handlers, for the edge and for each front."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from quorepo.storage.workers.shares import Shares
 
 
 def share_request_limits(config: NodeConfig, counts: NodeCounts, front_count: int) -> Shares:
-    """Makes the limits on request bodies and API calls count all processes of the node.
+    """Makes the limits on request bodies and on concurrent API calls apply to the edge and its
+    fronts together, instead of to each process.
 
     Returns the slots for API calls.
     """
@@ -46,7 +47,11 @@ def wrapped_methods(
     push_slots: PushSlots | None,
     retries: Retries | None,
 ) -> Methods:
-    """Returns the services' handlers, for gRPC and HTTP. Only writes need the keyword arguments."""
+    """Returns the handlers of all methods of `services`, for gRPC and HTTP, wrapped with
+    authentication, limits, auditing and metrics.
+
+    Only writes need the keyword arguments.
+    """
     methods = Methods(
         auditor=access.auditor,
         calls=calls,

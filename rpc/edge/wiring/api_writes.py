@@ -39,7 +39,7 @@ def ref_write_parts(
     checks: CheckParts,
     writes: WriteParts,
 ) -> RefWriteParts:
-    """Returns what `ref_service` needs to change refs and HEAD."""
+    """Builds the components with which the API's RefService changes refs and HEAD."""
     ref_restores = RefRestores(
         guard=access.guard,
         reads=replica.reads,

@@ -37,7 +37,9 @@ _IDLE_PACKS_BYTES_MAX = 24 * 1024 * 1024  # the packs of cached views may keep f
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class BaseParts:
-    """The connection to the core, and the services that all other components use."""
+    """The components that all others in an edge or a front use, such as the connection to the core,
+    the clock and the metrics.
+    """
 
     core: Core
     changes: Changes | None
@@ -62,9 +64,11 @@ def wire_base(
     changes: Changes | None,
     cache_fraction: float = 1.0,
 ) -> BaseParts:
-    """Builds the basic components. `cache_fraction` scales the sizes of the memory caches.
+    """Builds what all other components of an edge or a front use, such as the clock, the metrics
+    and the runner of background jobs.
 
-    All later steps must get `member_settings.config`, which follows the cluster's settings.
+    `cache_fraction` scales the sizes of the memory caches. All later steps must get
+    `member_settings.config`, which follows the cluster's settings.
     """
     member_settings = MemberSettings(config)
     config = member_settings.config

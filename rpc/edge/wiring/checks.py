@@ -29,7 +29,9 @@ from quorepo.rpc.edge.writes.verification import Verifier
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class PolicyParts:
-    """The components that apply folders' access settings to new paths and new tokens."""
+    """The components that mint tokens, and that check a repository's new path for wider access and
+    for affected integrations.
+    """
 
     restrictions: Restrictions
     integrations: Integrations
@@ -41,7 +43,9 @@ class PolicyParts:
 def wire_policy(
     config: NodeConfig, replica: ReplicaParts, external: ExternalParts, access: AccessParts
 ) -> PolicyParts:
-    """Builds the checks of paths and tokens."""
+    """Builds the components that mint tokens, and that check a repository's new path for wider
+    access and for affected integrations.
+    """
     restrictions = Restrictions(
         access.access_changes, replica.directory, access.guard, replica.states
     )
@@ -85,7 +89,9 @@ def wire_checks(
     content: ContentParts,
     policy: PolicyParts,
 ) -> CheckParts:
-    """Builds the checks, and the gate that runs them for each ref transaction."""
+    """Builds the checks of a write's objects, ref rules and quotas, and the gate that runs before
+    each ref transaction.
+    """
     fsck = FsckRules(config.git)
     verifier = Verifier(content.fork_walks, fsck, replica.reads, pools.workers, config.limits)
 

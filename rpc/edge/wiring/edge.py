@@ -1,4 +1,4 @@
-"""Assembles an edge from the steps of this package, and starts and stops it."""
+"""Assembles an edge from its components, and starts and stops it."""
 
 from __future__ import annotations
 
@@ -111,7 +111,10 @@ class Edge:
     ssh_commands: SshCommands
 
     def jobs(self) -> list[BackgroundJob]:
-        """Returns the background jobs that the caller runs. `open_edge` runs the vital ones."""
+        """Returns the edge's background jobs, except those without which no request may be served.
+
+        The caller runs these; `open_edge` runs the others.
+        """
         return [
             *read_jobs(self.base, self.replica, self.fetch),
             *self.fronts.jobs(),
@@ -147,7 +150,7 @@ class Edge:
         ]
 
     def front_handlers(self, link: Link) -> Handlers:
-        """Creates the handlers of one front's calls."""
+        """Creates the edge's handlers for the internal calls that one front makes over `link`."""
         return EdgeCalls(
             link=link,
             builds=self.pools.builds,
@@ -319,7 +322,8 @@ async def open_edge(
     changes: Changes | None = None,
     front_count: int = 0,
 ) -> AsyncIterator[Edge]:
-    """Builds an edge, starts its workers and vital jobs, and closes it when the block ends.
+    """Builds an edge, starts its workers and the background jobs that requests depend on, and
+    closes it when the `with` body ends.
 
     Args:
         core: the path of the core's socket, or a core object (in tests).

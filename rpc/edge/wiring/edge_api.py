@@ -56,7 +56,7 @@ from quorepo.storage.workers.shares import Shares
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class ApiParts:
-    """The services of quorepo.v1, and their wrapped handlers."""
+    """The services of the public API (quorepo.v1), and the handlers that gRPC and HTTP call."""
 
     calls: Shares
     transfers: TransferService
@@ -85,7 +85,10 @@ def wire_api(
     maintenance: MaintenanceParts,
     health: HealthParts,
 ) -> ApiParts:
-    """Builds all services. It comes after the other steps, because the API uses them all."""
+    """Builds all services of the edge's public gRPC API.
+
+    It comes after the other steps, because the API uses them all.
+    """
     ref_writes = ref_write_parts(config, base, replica, access, content, checks, writes)
     repository_writes = repository_write_calls(
         config, base, replica, pools, external, access, content, policy, checks, writes, creation,

@@ -1,4 +1,4 @@
-"""Builds the edge's clients of callbacks and token issuers, and the logins that rely on them."""
+"""Builds the edge's clients of callbacks and token issuers, and the authenticator using them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class ExternalParts:
-    """The components that query other servers while a request waits."""
+    """The components that query callbacks and token issuers over HTTP while a client waits."""
 
     owners: Owners
     sender: Sender

@@ -1,4 +1,4 @@
-"""Assembles a front from the edge's read steps, with proxies that call the edge for the rest."""
+"""Assembles a front from the edge's components for reads, with proxies to the edge for the rest."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Front:
     handlers: Handlers  # of the edge's calls
 
     def jobs(self) -> list[BackgroundJob]:
-        """Returns the background jobs that are not vital."""
+        """Returns the front's background jobs, except those without which no request is served."""
         return read_jobs(self.base, self.replica, self.fetch)
 
     def vital_jobs(self) -> list[BackgroundJob]:
@@ -94,7 +94,7 @@ class Front:
         return self.replica.loads.is_on  # the edge's report sets it
 
     def git_application(self, runtime_dir: Path) -> web.Application:
-        """Creates the HTTP application that serves reads and relays the rest."""
+        """Creates the HTTP application that serves reads, and relays other requests to the edge."""
         config, base, replica, access = self.config, self.base, self.replica, self.access
         site = web_site(config, base, replica, access, self.content, self.lfs, self.read_slots, [])
         git = smart_http_handlers(config, base, replica, access, self.fetch, site, pushes=None)

@@ -57,7 +57,10 @@ def wire_health(
     webhooks: WebhookParts,
     maintenance: MaintenanceParts,
 ) -> HealthParts:
-    """Builds the status reports, which read from most other components."""
+    """Builds the components that report status, health and readiness, and change the membership.
+
+    They read from most other components.
+    """
     peers = PeerChannels(config)
     members = Members(base.core, replica.reads)
     url_probe = UrlProbe(config)
@@ -155,7 +158,7 @@ def _node_reports(
 def connect_gauges(
     base: BaseParts, replica: ReplicaParts, pools: PoolParts, maintenance: MaintenanceParts
 ) -> None:
-    """Gives each gauge the function that reads its value at a scrape."""
+    """Gives the edge's Prometheus gauges the functions that read their values at a scrape."""
     metrics = base.metrics
     metrics.cache_answers.set_function(lambda: replica.fetch_cache.answers_held)
     metrics.cache_bytes.set_function(lambda: replica.fetch_cache.bytes_held)

@@ -51,7 +51,7 @@ def wire_importing(
     lfs: LfsParts,
     creation: CreationParts,
 ) -> ImportParts:
-    """Builds the importers."""
+    """Builds the components that import repositories and their LFS files from other git servers."""
     lfs_imports = LfsImports(
         disk=replica.disk,
         files=lfs.files,
@@ -106,7 +106,9 @@ def wire_mirrors(
     creation: CreationParts,
     importing: ImportParts,
 ) -> MirrorParts:
-    """Builds the mirrors, and makes logins and reads consult their sources."""
+    """Builds the components that run mirrors, and lets authentication and reads query the servers
+    that are mirrored.
+    """
     sender = MirrorSender(
         disk=replica.disk,
         files=lfs.files,

@@ -36,7 +36,9 @@ def web_site(
     read_slots: ReadSlots,
     site_routes: list[SiteRoute],
 ) -> Site | None:
-    """Returns the repositories' pages together with `site_routes`; None if pages are off."""
+    """Builds the web interface from the pages that browse repositories and the extra pages in
+    `site_routes`; None if web.enabled is off.
+    """
     if not config.web.enabled:
         return None
     listing = RepositoryList(replica.directory, access.guard, access.visible_repositories)

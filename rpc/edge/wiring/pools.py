@@ -19,7 +19,10 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class PoolParts:
-    """The workers and the slots. A node has them once, so fronts use those of the edge."""
+    """The pool of worker processes, and the slots that limit concurrent pushes, fetches and reads.
+
+    A node has them once, so fronts use those of the edge.
+    """
 
     push_slots: PushSlots
     fetch_slots: RequestSlots
@@ -32,7 +35,10 @@ class PoolParts:
 
 
 def wire_pools(config: NodeConfig, base: BaseParts, replica: ReplicaParts) -> PoolParts:
-    """Builds the pools. No worker process starts yet."""
+    """Builds the pool of worker processes, and the slots that limit concurrent requests.
+
+    No worker process starts yet.
+    """
     count, queue_max = config.workers.count, config.workers.queue_max
     push_slots = PushSlots(
         queue_max, base.stopping, base.metrics, config.push.waiting_max, config.push.wait_s
