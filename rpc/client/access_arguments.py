@@ -26,7 +26,10 @@ def role_value(role: str) -> access_pb2.Role.ValueType:
 
 
 def lifetime_s(asked_s: float | None) -> float:
-    """Encodes a lifetime; None becomes 0, the default. Raises InvalidArgument unless positive."""
+    """Converts a token's requested lifetime for the API; None becomes 0, which means the default.
+
+    Raises InvalidArgument unless positive.
+    """
     if asked_s is not None and not asked_s > 0:
         raise InvalidArgument.unsent(f"a lifetime must be above 0 s, not {asked_s:g} s")
     return asked_s or 0.0

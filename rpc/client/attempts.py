@@ -169,8 +169,9 @@ class Attempts:
         )
 
     def without_data(self, failure: Exception) -> Exception:
-        """Returns the error for a call that cannot read the caller's data: `failure`, or
-        OutcomeUnknown if an earlier attempt may have been applied."""
+        """Returns the error to raise when reading the token or the data to upload has raised
+        `failure`: that error, or OutcomeUnknown if an earlier attempt may have been applied.
+        """
         if self._certainty.is_certain():
             return failure
         unknown = self._unknown(self._certainty.unknown_cause)
@@ -223,7 +224,10 @@ def _quoted(refusal: ApiError | None) -> str:
 def outcome_unknown(
     cause: ApiError, request_id: str, *, repeatable: bool, refusal: ApiError | None = None
 ) -> OutcomeUnknown:
-    """Returns the error for a write that may have been applied. `refusal` is another attempt's."""
+    """Builds the error for a write that failed with `cause`, but may have been applied.
+
+    `refusal` is the error with which another attempt of the write was refused.
+    """
     advice = "a retry is harmless" if repeatable else "check the outcome before you retry"
     if "request_expired" in cause.metadata:
         advice = "check the outcome before you send it with a new request id"

@@ -31,7 +31,8 @@ def from_message[Kind](kind: type[Kind], message: Message, /, **given: Any) -> K
 
 
 def converter[Kind](kind: type[Kind], descriptor: Any, *given: str) -> Callable[..., Kind]:
-    """Returns a function that does what `from_message` does, for one type of message.
+    """Returns a function that builds the dataclass `kind` from the same-named fields of one
+    protobuf message type, as `from_message` does.
 
     It saves a lookup for each row of the longest listings.
     """

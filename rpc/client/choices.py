@@ -38,7 +38,7 @@ def check_consistency(asked: str) -> None:
 
 
 def check_action(action: FileAction) -> None:
-    """Raises InvalidArgument for an unknown kind or mode."""
+    """Raises InvalidArgument if a commit's file change has an unknown kind or file mode."""
     if action.kind not in _ACTION_KINDS:
         text = _none_of("kind", action.kind, _ACTION_KINDS)
         raise InvalidArgument.unsent(f"{action.path!r}: {text}")

@@ -89,14 +89,16 @@ def status(error: ref_pb2.BatchError) -> status_pb2.Status:
 
 
 def foreign(source_repository: str, revision: str | bytes) -> common_pb2.ForeignRevision | None:
-    """Encodes a revision of another repository; None without a source repository."""
+    """Encodes a branch, tag or commit of `source_repository`; None if that argument is empty."""
     if not source_repository:
         return None
     return common_pb2.ForeignRevision(repository=source_repository, revision=to_bytes(revision))
 
 
 def own(source_repository: str, revision: str | bytes) -> bytes:
-    """Encodes a revision of the request's own repository; empty with a source repository."""
+    """Encodes a branch, tag or commit of the repository that a request addresses; empty if
+    `source_repository` says that it is in another one.
+    """
     return b"" if source_repository else to_bytes(revision)
 
 

@@ -46,7 +46,10 @@ def first_message_sync(
     patience_s: Callable[[], float] | None,
     works: Callable[[], bool],
 ) -> Any:
-    """Blocks until a stream's first message arrives, with the timeouts of `first_message`."""
+    """Blocks until a gRPC stream's first message arrives, and returns it; None if there is none.
+
+    Every `patience_s()` seconds it calls `works`, and times out if that is false.
+    """
     if patience_s is None:
         return next(messages, None)
     is_over, gave_up = threading.Event(), threading.Event()

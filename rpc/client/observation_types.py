@@ -48,7 +48,7 @@ class ActivityNode:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Activity:
-    """A snapshot of the cluster's load, as `quorepo top` shows it.
+    """The cluster's current load, as `quorepo top` shows it.
 
     It has the running requests, the oldest first, and the busiest repositories and users of the
     last `window_s` seconds.

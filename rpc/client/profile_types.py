@@ -1,4 +1,4 @@
-"""The result of a profile. protos/quorepo/v1/observation.proto describes the fields."""
+"""The result types of a CPU profile. protos/quorepo/v1/observation.proto describes the fields."""
 
 from __future__ import annotations
 

@@ -77,9 +77,10 @@ class Session:
             self._raise(path, revision)
 
     def heard(self, path: str, revision: common_pb2.Revision, *, is_new: bool) -> None:
-        """Records the revision of an event. `is_new`: the path now has another repository.
+        """Records the revision that a change event reports for the repository at `path`.
 
-        A path that was not read yet stays unknown, so that its first read is linearizable.
+        `is_new` means that the path now has another repository. A path that was not read yet stays
+        unknown, so that its first read is linearizable.
         """
         with self._lock:
             if path not in self._seen:

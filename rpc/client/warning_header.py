@@ -11,7 +11,7 @@ OnWarning = Callable[[str], None]
 
 
 def pass_warning(headers: Any, on_warning: OnWarning) -> None:
-    """Calls `on_warning` if the headers have a warning."""
+    """Calls `on_warning` with each server warning in a gRPC response's headers or trailers."""
     for key, value in headers or ():
         if key == WARNING_HEADER:
             on_warning(value)
@@ -28,7 +28,7 @@ async def unary_answer(stub: Any, sent: Any, on_warning: OnWarning | None, **opt
 
 
 def unary_answer_sync(stub: Any, sent: Any, on_warning: OnWarning | None, **options: Any) -> Any:
-    """Does the same as `unary_answer`, on a blocking channel."""
+    """Makes a blocking unary gRPC call, reports its warnings, and returns its response."""
     if not on_warning:
         return stub(sent, **options)
     answer, call = stub.with_call(sent, **options)
