@@ -100,7 +100,7 @@ UNDOCUMENTED = (
 
 
 def reference() -> str:
-    """The whole document as Markdown."""
+    """Returns the reference of all configuration keys as Markdown."""
     parts = [_INTRODUCTION]
     others: list[str] = []
     for name, model in _sections(NodeConfig):

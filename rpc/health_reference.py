@@ -19,7 +19,7 @@ A problem's severity is `critical`, `warning` or `info`, and only `info` leaves 
 
 
 def reference() -> str:
-    """Returns the reference of all kinds as Markdown."""
+    """Returns the reference of all kinds of health problems as Markdown."""
     lines = [_INTRODUCTION]
     for subject in Subject:
         lines += [f"## {subject}\n", "| `kind` | meaning | if critical |", "|---|---|---|"]

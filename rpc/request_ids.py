@@ -20,7 +20,7 @@ _RANDOM_B_MASK = 0x3FFF_FFFF_FFFF_FFFF
 
 
 def new_request_uuid(now_ms: int | None = None) -> uuid.UUID:
-    """A new id, made at `now_ms` (Unix time in ms; by default the clock's)."""
+    """Returns a new request id with the creation time `now_ms` (Unix time; by default now)."""
     made_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
     random = int.from_bytes(os.urandom(10), "big")
     value = (made_ms & 0xFFFF_FFFF_FFFF) << 80
@@ -30,7 +30,7 @@ def new_request_uuid(now_ms: int | None = None) -> uuid.UUID:
 
 
 def made_at_ms(request_id: bytes) -> int | None:
-    """When the id was made, Unix time in ms; None when it is no UUID of version 7.
+    """Returns a request id's creation time, as Unix time in ms; None if it is no UUIDv7.
 
     Args:
         request_id: 16 bytes.
