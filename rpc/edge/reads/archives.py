@@ -25,7 +25,7 @@ _SCANNED_TREES_MAX = 5000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Archive:
-    """A request for a tar or zip archive of the files of `revision` below `folder`.
+    """A request for a tar or zip archive of the files below `folder` in a git revision.
 
     If `paths` is not empty, the archive has only the files at or below those paths. `kind` is one
     of the formats in `storage/history/archives/archive.py`.
@@ -42,7 +42,9 @@ class Archive:
     is_own_tree: bool = False
 
     def stream(self, history: History, view: RepositoryView, bytes_max: int) -> streams.Archive:
-        """Resolves the revision and returns the archive's job. Raises NotFound, InvalidArgument."""
+        """Resolves the requested git revision, and returns the job that writes its tar or zip
+        archive. Raises NotFound, InvalidArgument.
+        """
         commit, tree = tree_of(history, view, self.revision, self.folder)
         history.expect(self.paths)
         for path in self.paths:
@@ -86,7 +88,9 @@ async def lfs_contents(
 
 
 async def bring_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes, int]) -> None:
-    """Downloads LFS files from the source if the repository is a cache. Raises if one fails."""
+    """Downloads LFS files, by id and size, from the upstream forge if the repository is a cache of
+    one. Raises if one fails.
+    """
     if cache := await reads.sources.cache(view.address):
         for error in (await cache.lfs_files([file for file in sizes.items() if file[1]])).values():
             raise error

@@ -52,7 +52,9 @@ class BlobChunks:
         return contextlib.nullcontext() if is_small else self._slots.take("large files")
 
     async def read(self, view: RepositoryView, oid: bytes, size: int) -> AsyncGenerator[bytes]:
-        """Yields an object in chunks, for a caller that already holds its `slot`."""
+        """Yields a git object in chunks, for a caller that already holds a slot for large files
+        (`slot`).
+        """
         if size <= read_budget.OBJECT_BYTES_MAX:
             content = await self._states.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):

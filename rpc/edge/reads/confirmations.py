@@ -61,7 +61,7 @@ class Confirmations:
 
     @property
     def silent_s(self) -> float:
-        """The seconds since the last request that a leader answered."""
+        """The seconds since a leader last answered this node's request for a read index."""
         return time.monotonic() - (self.fresh_until - FRESH_S)
 
     @property

@@ -131,7 +131,7 @@ class Directory:
         return await self._states.in_thread(lambda: self._reader.read(read))
 
     def changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
-        """Returns the changes of users and permissions after a log index, as
+        """Returns the changes of users and permissions after a log index, like
         `access_changes.changes_after`.
 
         Later lookups see those changes.
@@ -139,7 +139,9 @@ class Directory:
         return self.remembered(self._changes_after, index)
 
     def resource(self, path: str) -> Resource:
-        """Returns the resource at a normalized path, with its repository's id if it has one."""
+        """Returns the repository or folder at a normalized path as a target of permission checks,
+        with the repository's id if it has one.
+        """
         return self.remembered(self._resource, path)
 
     def paths_of(self, repository_id: str) -> list[str]:
@@ -191,8 +193,11 @@ class Directory:
         return self.remembered(self._read, rewinds)
 
     def session_key(self, secret: bytes) -> bytes:
-        """Returns the key for cookies and links. It changes when log time is set back, because
-        those issued by a wrong clock would last too long."""
+        """Derives the key that protects session cookies and signed URLs from the cluster's secret.
+
+        It changes when log time is set back, because those issued by a wrong clock would last too
+        long.
+        """
         return b"%s %d" % (secret, self.rewinds[-1].to_ms) if self.rewinds else secret
 
     def now_ms(self) -> int:

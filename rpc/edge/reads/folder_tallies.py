@@ -46,7 +46,9 @@ class Tally:
     is_complete: bool = False
 
     def add(self, sizes: Mapping[bytes, int]) -> None:
-        """Counts one more holder of each pack or LFS file; a file's size counts only once."""
+        """Adds a repository's packs or LFS files, by digest, to the folder's usage; a file that
+        several repositories share counts once.
+        """
         for digest, size in sizes.items():
             if digest in self.sizes:
                 self.more_holders[digest] = self.more_holders.get(digest, 0) + 1
@@ -55,7 +57,9 @@ class Tally:
                 self.total_bytes += size
 
     def remove(self, digests: Iterable[bytes]) -> None:
-        """Counts one holder less for each pack or LFS file."""
+        """Removes a repository's packs or LFS files from the folder's usage; a file's size is
+        subtracted once no repository has it.
+        """
         for digest in digests:
             if not (more := self.more_holders.pop(digest, 0)):
                 self.total_bytes -= self.sizes.pop(digest, 0)
@@ -118,16 +122,18 @@ class FolderTallies:
         return self.by_folder[folder] in self._packs.get(repository_id, _NO_FILES).tallies
 
     def incomplete(self, folders: Iterable[str]) -> list[str]:
-        """Returns the folders whose first count has not ended."""
+        """Returns the folders whose initial count of repositories and bytes has not finished."""
         return [f for f in folders if f not in self.by_folder or not self.by_folder[f].is_complete]
 
     def track(self, folders: Iterable[str]) -> None:
-        """Sets the folders to count. Nested ones then share the reads of their first count."""
+        """Sets the folders whose repositories and bytes are counted. Nested ones then share the
+        reads of their first count.
+        """
         self.by_folder = {f: self.by_folder.get(f) or Tally(f) for f in folders}
 
     def totals(self, directory: Connection, storage: Connection) -> Totals | None:
-        """Returns a snapshot of the totals to save; None if all folders are quick to count
-        again.
+        """Returns each folder's repository count and bytes, to save across a restart; None if all
+        folders are quick to count again.
         """
         self.update(directory, storage, ())
         tallies = [tally for tally in self.by_folder.values() if tally.is_complete]
@@ -137,8 +143,8 @@ class FolderTallies:
         return Totals(by_folder, set(self._unplaced), *self._seen, _timelines(directory, storage))
 
     def update(self, directory: Connection, storage: Connection, folders: Collection[str]) -> None:
-        """Applies new changes to all tallies, and counts the next batch of each incomplete
-        folder.
+        """Updates each folder's repository count and bytes from the latest changes, and counts one
+        more batch in folders that are not fully counted.
         """
         seen, self._seen = self._seen, None  # after an error, everything is counted again
         index, now = load_position(directory).applied_index, load_position(storage)

@@ -42,9 +42,8 @@ class ForkWalks:
         self._limits = limits
 
     async def with_long_walks[T](self, view: RepositoryView, read: Callable[[], T]) -> T:
-        """Runs `read` in a reader thread, and leaves its long reachability walks to a worker. If it
-        needs a long walk to tell what a fork reaches, a worker does that walk and `read` runs
-        again.
+        """Runs `read` in a reader thread; if it needs a long history walk to find what a fork's
+        refs reach, a worker does that walk and `read` runs again.
 
         Raises:
             LimitExceeded: a walk took longer than limits.worker_timeout_s.

@@ -75,8 +75,9 @@ class Forks:
         self._lock = threading.Lock()
 
     def values(self, view: RepositoryView) -> RefValues | None:
-        """Returns the ref values where a worker's reachability walk starts; None if the view hides
-        no unreached objects."""
+        """Returns the present and past ref values from which a worker checks reachability; None if
+        the view does not hide unreachable objects.
+        """
         if not view.hides_unreached:
             return None
         with self._current(view) as fork:

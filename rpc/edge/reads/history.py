@@ -66,7 +66,7 @@ def head_of(view: RepositoryView) -> bytes | None:
 
 
 def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
-    """Resolves a revision such as `main~2` to a raw object id.
+    """Resolves a git revision such as `main~2` to a raw object id.
 
     Raises:
         InvalidArgument, NotFound
@@ -88,12 +88,14 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
 
 
 def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
-    """Resolves a revision to a commit, peeling tags. Raises NotFound, InvalidArgument."""
+    """Resolves a git revision such as `main~2` to a commit id, peeling tags. Raises NotFound,
+    InvalidArgument.
+    """
     return revisions.peel(history, resolve(history, view, revision), COMMIT)[0]
 
 
 def peeled(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, int]:
-    """Resolves a revision to an object's id and type, peeling tags.
+    """Resolves a git revision such as `v1.0` to an object's id and type, peeling tags.
 
     As in git, every repository has the empty tree. No pack need hold it, so a write must not name
     an object through this function. Raises NotFound, InvalidArgument.
@@ -106,7 +108,8 @@ def peeled(history: History, view: RepositoryView, revision: bytes) -> tuple[byt
 def tree_of(
     history: History, view: RepositoryView, revision: bytes, folder: bytes
 ) -> tuple[bytes | None, bytes]:
-    """Returns the commit that a revision names, if any, and the tree of a folder in it.
+    """Returns the commit that a git revision such as `main` names, if any, and the tree id of a
+    folder in it.
 
     Raises:
         InvalidArgument: no folder, or the revision names a blob.
@@ -157,9 +160,12 @@ class HistoryReads:
             self._caches.clear()
 
     def history(self, view: RepositoryView, budget: int | None = None) -> History:
-        """Returns a reader of a view's history, with its repository's caches. Opens pack indexes:
-        call it off the event loop. Naming an object of a fork can raise NeedsLongWalk; the methods
-        below handle it."""
+        """Returns a reader of a repository's commits and trees, which uses that repository's
+        in-memory caches.
+
+        Opens pack indexes: call it off the event loop. Naming an object of a fork can raise
+        NeedsLongWalk; the methods below handle it.
+        """
         foreign = view.foreign
         # A cache must not show a source's objects to the other readers of the repository.
         key = view.repository_id + (f"+{foreign.source.repository_id}" if foreign else "")
@@ -199,7 +205,8 @@ class HistoryReads:
         small: bool = False,
         budget: int | None = None,
     ) -> T:
-        """Runs a small read of objects in this process.
+        """Calls `function` with a reader of the repository's commits and trees, in this process
+        instead of a worker.
 
         With `small` it is tried on the event loop first, and moves to a reader thread if it is too
         large; part of `function` then runs twice. Raises ReadTooLarge when it looks at more than
@@ -228,7 +235,8 @@ class HistoryReads:
         *,
         is_short: bool = False,
     ) -> T:
-        """Runs a query of `storage/history/queries.py`, here if it is small, and else in a worker.
+        """Runs a history query (`storage/history/queries.py`) in this process if it is small, and
+        else in a worker.
 
         `prepare` makes the query, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then
@@ -275,7 +283,8 @@ class HistoryReads:
         prepare: Callable[[History], Stream],
         timeout_s: float,
     ) -> AsyncGenerator[Part]:
-        """Runs a job of `storage/history/streams.py`, and yields the parts of its answer.
+        """Runs a history query with a streamed result, such as a diff or a blame
+        (`storage/history/streams.py`), and yields the result in parts.
 
         `prepare` has run when the first part comes. Closing the generator ends the work. Raises
         what `ask` raises.
@@ -374,7 +383,7 @@ def _cached_count(caches: Caches) -> int:
 
 
 def remove_streams_of(data_dir: Path, pid: int) -> None:
-    """Deletes the files of the answers that a process was streaming when it ended."""
+    """Deletes the temporary files of streamed query results that the ended process `pid` left."""
     for file in (data_dir / "tmp").glob(f"read-{pid}-*.parts"):
         file.unlink(missing_ok=True)
 

@@ -1,4 +1,5 @@
-"""A view of one repository that can also read one revision of another repository, the source.
+"""A view of one repository, the target, that can also read a git revision of another, the source,
+as for a diff across forks.
 
 The refs are the target's. The empty revision names the source's revision (`reads/history.py`). It
 does not check who may read the source.
@@ -25,16 +26,20 @@ class JoinedView(RepositoryView):
 
     @property
     def head(self) -> bytes:
+        """Full name of the branch that HEAD points to in the request's own repository."""
         return self._own.head
 
     @property
     def packs(self) -> PackSet:
+        """The objects of both repositories, as one set of packs."""
         if self._joined is None:
             self._joined = self._own.packs.joined(self._source.packs)
         return self._joined
 
     def refs_view(self) -> RefsView:
+        """Returns all refs of the request's own repository, and none of the joined repository."""
         return self._own.refs_view()
 
     def git_view(self) -> RefsView:
+        """Returns the refs of the request's own repository that git clients may see."""
         return self._own.git_view()

@@ -100,7 +100,8 @@ class Loads:
         self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
     def is_leased(self, repository: PackSetDescription) -> bool:
-        """Returns whether a lease keeps these packs on this disk, so that they may be opened.
+        """Returns whether a repository's packs are leased (pinned on this disk against eviction),
+        so that they may be opened.
 
         Counts as a use of their lease.
         """
@@ -126,7 +127,8 @@ class Loads:
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
     async def need(self, repository: PackSetDescription, notify: Notify = _ignore_progress) -> None:
-        """Loads a repository's packs from cold storage if needed, and leases them.
+        """Loads a repository's packs from cold storage if needed, and leases them, which pins them
+        on this disk for a while.
 
         Call it only after authorization. `notify` gets lines of progress for git. Raises
         Unavailable.
@@ -155,7 +157,9 @@ class Loads:
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
-        """Loads the packs for another process, and renews their leases until the block ends."""
+        """Loads a repository's packs for another process, and keeps them from eviction during the
+        `async with` block.
+        """
         if not self.is_on:
             yield
             return
@@ -195,7 +199,9 @@ class Loads:
             await self._load(request, map(layout.lfs_path, oids), _ignore_progress)
 
     def hold_lfs(self, group: int, repository_id: str, oids: Collection[bytes]) -> None:
-        """Renews the leases of these files until the running task ends."""
+        """Keeps these LFS files from eviction until the running task ends, by renewing their
+        leases.
+        """
         if self.is_on and oids and (task := asyncio.current_task()) is not None:
             self._lfs_readers[task] = (group, repository_id), oids
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
@@ -208,12 +214,14 @@ class Loads:
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def give_up(self, group: int, repository_id: str) -> None:
-        """Expires a repository's lease in the edge, so that the next reader asks the core again."""
+        """Expires the edge's record that a repository's packs are pinned on this disk, so that the
+        next reader asks the core again.
+        """
         if (lease := self._leases.get((group, repository_id))) is not None:
             lease.until = 0.0
 
     def release(self, group: int, repository_id: str) -> bool:
-        """Drops a repository's lease, so that it can be evicted.
+        """Drops the lease that pins a repository's packs on this disk, so that they can be evicted.
 
         Returns False, and keeps it, if it is in use.
         """
@@ -240,8 +248,8 @@ class Loads:
             self.give_up(group, repository_id)
 
     def evicted(self, error: AbsentPack) -> EvictedPack:
-        """Drops the leases on a pack that was evicted during a read, and returns the client's
-        error.
+        """Handles a pack that was evicted during a read: expires the leases that listed it as on
+        disk, and returns the error for the client.
         """
         digest = bytes.fromhex(error.metadata["pack"])
         for lease in self._leases.values():
@@ -264,7 +272,9 @@ class Loads:
         return BackgroundJob("leases", step, _POLL_S, starts_at_once=True, is_vital=True)
 
     async def renew(self) -> None:
-        """Extends the leases that are in use, in one call for each group. Raises Unavailable."""
+        """Extends the leases that keep files in use from eviction, in one call to the core for each
+        group. Raises Unavailable.
+        """
         now = time.monotonic()
         requests: dict[int, core_pb2.RenewLeasesRequest] = {}
 

@@ -18,7 +18,9 @@ _THREADS = 2
 
 
 class LongReads:
-    """The threads for long reads, and the queue for them. One event loop owns it."""
+    """A separate thread pool and queue for expensive reads, so that they delay no short read. One
+    event loop owns it.
+    """
 
     def __init__(self) -> None:
         self._threads = FairThreads(_THREADS, "long reads", has_reserve=False)

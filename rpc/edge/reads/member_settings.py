@@ -53,7 +53,8 @@ class MemberSettings:
             self.are_known = True
 
     async def wait(self) -> None:
-        """Waits until a node that has just joined knows its members' settings. Raises Unavailable.
+        """Waits until a node that has just joined knows the other members' settings for hidden refs
+        and retention. Raises Unavailable.
 
         Call it after waiting for the state, because the node may join during that wait.
         """

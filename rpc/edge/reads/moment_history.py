@@ -55,7 +55,9 @@ class MomentHistory:
         self._first = undo.first_counter(state, self._id)
 
     def then(self) -> Then:
-        """Returns the repository as of the moment. Raises MomentNotKept, NotYet."""
+        """Returns the repository's metadata and refs as of the requested past time or revision.
+        Raises MomentNotKept, NotYet.
+        """
         state, present = self._state, self._present
         incarnation, counter = self._revision()
         if counter < self._first:

@@ -72,24 +72,30 @@ class NonblockingReads:
         return None if reader.moment() is None else reader.read(query)
 
     def ask_together[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
-        """Like `ask`, for a query whose statements must see the same version of the state."""
+        """Runs a query of several statements on one version of a group's state; None if that needs
+        a reader thread.
+        """
         reader = self._readers[group]
         return None if reader.moment() is None else reader.read_together(query)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """Returns the old values of the first refs that a request changed; None if unknown."""
+        """Returns the old values of up to `limit` refs that a request changed; None if unknown."""
         return self._readers[group].changed(repository_id, counter, request_id, limit)
 
     def lost_races(
         self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
     ) -> list[bytes]:
-        """Returns the ids of recent requests that lost the race for a ref; empty if unknown."""
+        """Returns the ids of recent requests whose update of a ref had a stale old value; empty if
+        unknown.
+        """
         return self._readers[group].lost_races(repository_id, ref, age_ms, limit)
 
     def snapshot(self, group: int, known: KnownPacks, refs_max: int) -> RepositorySnapshot | None:
-        """Reads the whole repository; None if it is gone, has too many refs, or needs waiting."""
+        """Reads a repository's row, refs and list of packs on the event loop; None if it is gone,
+        has too many refs, or the read would block.
+        """
         return self._readers[group].snapshot(known.repository.repository_id, refs_max, known)
 
     def changes_since(

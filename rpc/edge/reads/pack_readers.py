@@ -22,7 +22,9 @@ _TIMEOUT_S = 5.0
 
 
 class Readers:
-    """Reports the revisions that one process may be reading."""
+    """Reports which revisions of repositories one process may be reading, so that the core keeps
+    their packs.
+    """
 
     def __init__(self, states: States, contexts: Collection[RequestContext]) -> None:
         """`contexts` always has the running requests."""

@@ -1,4 +1,5 @@
-"""Resolves `@{before}` and `@{after}`, with which a callback lists a change's new commits.
+"""Resolves `@{before}` and `@{after}`, the names for the tips before and after a pending push, with
+which a callback lists its new commits.
 
 Each stands for many commits, so a page token does not hold them: a preview never changes.
 """

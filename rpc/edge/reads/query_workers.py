@@ -40,7 +40,7 @@ class Queries(Protocol):
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> T:
-        """Runs a job as a query about the repository at a path."""
+        """Runs a read-only job in a worker, queued fairly under the repository path `query_on`."""
 
 
 def anonymous_slots(workers: int) -> int:
@@ -99,7 +99,7 @@ class QueryWorkers:
         timeout_s: float | None = None,
         progress: Callable[[str], None] | None = None,
     ) -> T:
-        """Runs a job in a worker, as a query about the repository at a path."""
+        """Runs a read-only job in a worker, queued fairly under the repository path `query_on`."""
         if timeout_s is None:
             timeout_s = self._limits.worker_timeout_s
         async with self.one(query_on) as workers:

@@ -206,7 +206,9 @@ class Reads:
     def apart(
         self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
     ) -> RepositoryView:
-        """Returns a view of packs that are not stored in a repository, with caches of its own."""
+        """Builds a temporary repository view, as for a preview, whose packs belong to no stored
+        repository and stay out of the shared caches.
+        """
         packs = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX, needs_budget=True)
         peeled = PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
@@ -215,7 +217,8 @@ class Reads:
         return view
 
     async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
-        """Returns the repository at a normalized path, which may name a moment as in `find`.
+        """Returns a view of the repository at a normalized path, which may also name a past time or
+        revision, as in `find`.
 
         Raises:
             NotFound: there is none.
@@ -278,7 +281,8 @@ class Reads:
         return view
 
     async def find_decided(self, path: str) -> RepositoryView | None:
-        """Finds a repository in this node's state, but only if its object format is decided.
+        """Finds a repository in this node's state, but only if it is already fixed as SHA-1 or
+        SHA-256.
 
         Returns None for an undecided repository, because this node may lag behind its first push.
         """
@@ -374,7 +378,8 @@ class Reads:
     async def named_before(
         self, view: RepositoryView, oids: Collection[bytes] | None, age_s: float, since_ms: int
     ) -> list[bytes]:
-        """Returns the `oids` that are recent former values of visible refs; with None, the newest.
+        """Returns those `oids` that a visible ref recently pointed to before it moved; if `oids` is
+        None, the newest such values.
 
         Recent means within the last `age_s` seconds, and after `since_ms`. Deleted refs do not
         count.

@@ -1,4 +1,5 @@
-"""Builds a repository's ref table from the previous table, from a file, or from rows.
+"""Builds the in-memory table of a repository's refs: by patching the previous table, from a saved
+file, or from SQLite rows.
 
 Building a table reads every ref once; after that each revision costs what it changed, on a node
 that has just started too.
@@ -45,14 +46,14 @@ class StoredTable:
 
     @property
     def is_due(self) -> bool:
-        """Whether the table is worth writing to its file."""
+        """Whether the ref table has enough refs and unsaved changes to be worth writing to disk."""
         return len(self.table) >= _STORED_REFS_MIN and self.unsaved >= _STORED_CHANGES_MAX
 
     def patched(
         self, found: RepositoryChanges, peeled: Mapping[bytes, bytes | None]
     ) -> StoredTable:
-        """Returns the table with the ref changes applied. `peeled` has a value for each id of
-        `to_peel`.
+        """Returns a copy of the ref table with the ref changes in `found` applied. `peeled` has a
+        value for each id of `to_peel`.
         """
         values = {
             name: None if oid is None else (oid, peeled.get(oid))
@@ -96,7 +97,8 @@ class RefTables:
     def updated_table(
         self, repository_id: str, known: StoredTable | None, known_packs: KnownPacks | None
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
-        """Returns the current row, packs and ref table, by patching `known` or the saved table.
+        """Returns a repository's current database row, packs and ref table, by applying recent ref
+        changes to `known` or to the table saved on disk.
 
         None when neither helps. Reads packs where a tag was pushed.
         """
@@ -118,7 +120,8 @@ class RefTables:
     def built(
         self, snapshot: RepositorySnapshot
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
-        """Builds the ref table from a full snapshot, and returns it with the row and the packs.
+        """Builds a repository's ref table from a read of all its refs, and returns it with the
+        repository's database row and packs.
 
         None if a tag cannot be peeled yet.
         """
@@ -163,7 +166,9 @@ class RefTables:
         return found
 
     def saved(self, stored: StoredTable) -> StoredTable:
-        """Writes the table to its file if enough refs have changed, and returns it."""
+        """Writes a ref table to disk if enough refs have changed since the last write, and returns
+        it.
+        """
         if not stored.is_due:
             return stored
         write_ref_table(self._path(stored.origin.repository_id), stored.origin, stored.table)
@@ -192,6 +197,8 @@ class PeeledCache:
             return {oid: self._entries[oid] for oid in oids if oid in self._entries}
 
     def remember(self, values: Peeled) -> None:
-        """Keeps these values, and forgets the oldest."""
+        """Caches what these tags point to, and drops the least recently used entries if the cache
+        is full.
+        """
         with self._lock:
             self._entries.update(values)

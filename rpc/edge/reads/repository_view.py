@@ -47,7 +47,8 @@ _REFS_PER_STEP = 2
 
 
 class Foreign(NamedTuple):
-    """The parts of a `JoinedView`, which reads the objects of two repositories.
+    """The two repository views behind a cross-repository read (`JoinedView`), and the object that
+    it names in the other repository.
 
     `own` is the view of the request's repository, and `source` is the view of the other repository.
     `oid` is the object that the request names in `source`.
@@ -199,8 +200,9 @@ class RepositoryView:
             return packs
 
     def require_lease(self) -> None:
-        """Raises NeedsLoad unless the packs are here and stay; `States.in_thread` then loads them.
-        Below `at_once` it raises TooMuchWork instead."""
+        """Raises NeedsLoad unless the view's packs are pinned on this disk; `States.in_thread` then
+        loads them from cold storage. Below `at_once` it raises TooMuchWork instead.
+        """
         if not self._loads.is_leased(self._own_packs):
             give_up()
             raise NeedsLoad(self._own_packs)
@@ -217,7 +219,9 @@ class RepositoryView:
         return held is not None and held.holds_any(packs)
 
     def counted_parts(self) -> list[Counted]:
-        """Returns the parts of the open packs that count against the memory limit."""
+        """Returns the Python objects of the view's open packs whose memory counts against the limit
+        on open packs.
+        """
         held = self._packs or self._packs_before
         return [] if held is None else held.counted_parts()
 
@@ -250,17 +254,19 @@ class RepositoryView:
         return self._refs_view
 
     def charge_all_refs(self) -> None:
-        """Charges the read budget for copying all refs. Raises TooMuchWork."""
+        """Counts the cost of copying all refs against the running read's work limit. Raises
+        TooMuchWork.
+        """
         spend(len(self.refs) / _REFS_PER_STEP)
 
     @property
     def knows_refs(self) -> bool:
-        """Whether `refs_view` is cached, so that a call reads nothing."""
+        """Whether the list of all refs (`refs_view`) is cached, so getting it reads nothing."""
         return self._refs_view is not None
 
     @property
     def knows_git_view(self) -> bool:
-        """Whether `git_view` is cached."""
+        """Whether the list of refs that git clients may see (`git_view`) is cached."""
         return self._git_view is not None
 
     def git_view(self) -> RefsView:
@@ -296,13 +302,17 @@ class RepositoryView:
         return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
-        """Returns `encode(git_view)`, cached under `key` for the life of this view."""
+        """Calls `encode` on the refs that git clients may see, and caches the result under `key`
+        for the life of this view.
+        """
         if key not in self._encoded:
             self._encoded[key] = encode(self.git_view())
         return self._encoded[key]
 
     def has_encoded(self, key: str) -> bool:
-        """Returns whether `encoded` has cached this key, so that a call returns at once."""
+        """Returns whether an encoding of the refs, such as an advertisement, is cached under `key`,
+        so that `encoded` returns at once.
+        """
         return key in self._encoded
 
     def resolve(self, name: bytes) -> bytes | None:
@@ -340,7 +350,9 @@ class RepositoryView:
 
 
 class DerivedView(RepositoryView):
-    """The base of views that show other refs than a cached view, but share its packs."""
+    """The base class of repository views that share a cached view's packs but show different refs,
+    such as those of the past.
+    """
 
     def __init__(self, whole: RepositoryView) -> None:
         self.__dict__.update(whole.__dict__)
@@ -348,7 +360,7 @@ class DerivedView(RepositoryView):
 
     @property
     def packs(self) -> PackSet:
-        """The packs of the cached view, which the cache of views opens and closes."""
+        """The packs of the underlying repository view, which `ViewCache` opens and closes."""
         return self._whole.packs
 
 
@@ -365,7 +377,9 @@ class PastView(DerivedView):
 
 
 class SelectedView(DerivedView):
-    """A repository view with the refs that one reader of a cache may use, sorted by name."""
+    """A repository view limited to the refs that one client of a forge's cache may use, sorted by
+    name.
+    """
 
     def __init__(self, whole: RepositoryView, rows: Sequence[RefRow]) -> None:
         super().__init__(whole)

@@ -1,4 +1,6 @@
-"""Keeps the totals of folders across a restart, in a local file that may be lost at any time."""
+"""Keeps the repository counts and bytes of folders with quotas across a restart, in a local file
+that may be lost at any time.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ _DIGEST_BYTES = 32
 
 
 def load_totals(file: Path) -> Totals | None:
-    """Returns the saved totals; None if the file is missing or unusable."""
+    """Reads the saved repository counts and bytes of folders; None if the file is missing or
+    unusable.
+    """
     try:
         content = file.read_bytes()
         digest, body = content[:_DIGEST_BYTES], content[_DIGEST_BYTES:]
@@ -32,7 +36,9 @@ def load_totals(file: Path) -> Totals | None:
 
 
 def save_totals(file: Path, totals: Totals | None) -> None:
-    """Replaces the file, or removes it for None. A failure is only logged."""
+    """Writes the repository counts and bytes of folders to `file`, or removes it for None. A
+    failure is only logged.
+    """
     body = msgspec.msgpack.encode(totals)
     try:
         file.unlink(missing_ok=True)

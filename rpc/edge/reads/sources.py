@@ -58,14 +58,17 @@ class Cache(Protocol):
 
 
 class Sources(Protocol):
-    """The interface that creates or updates a folder's mirror before it is read.
+    """The interface through which a read creates or updates a mirrored folder's repository from its
+    upstream server.
 
     The calling code must authorize the reader first. For a path outside the mirrored folders, a
     call costs only cached lookups.
     """
 
     async def cache(self, path: str) -> Cache | None:
-        """Returns the cache at a path, if it is one, and creates its repository."""
+        """Returns this request's access to the forge's cache at a path, and creates its repository
+        if needed; None if the path is no cache.
+        """
 
     def is_partial(self, path: str) -> bool:
         """Returns whether a repository holds only what the readers of a cache have asked for."""
@@ -77,7 +80,8 @@ class Sources(Protocol):
         notify: Notify | None = None,
         refs: Collection[bytes] | None = None,
     ) -> bool:
-        """Creates or updates the mirror at a path. Returns whether it waited for a run.
+        """Creates the mirror at a path, or updates it from its upstream server, as far as a read
+        needs. Returns whether it waited for a run.
 
         `notify` gets progress and warnings. `refs` has the full names that the reader asks for;
         without it, the reader may use any ref. Raises RepositoryNotFound, Unavailable, and what the
@@ -85,15 +89,16 @@ class Sources(Protocol):
         """
 
     async def refresh_revision(self, path: str, revision: bytes) -> None:
-        """Creates or updates the mirror at a path for a read of `revision`, which begins with the
-        name of a ref or with a full object id."""
+        """Creates or updates the mirror at a path for a read of a git revision, which begins with a
+        ref name or a full object id.
+        """
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """Returns an `ls-refs` response without the outdated values that the mirrored folder must
-        not serve.
+        """Corrects a mirror's `ls-refs` response for refs that it failed to update, if its folder
+        must not serve their stale values.
         """
 
     def warning(self, path: str) -> str:
-        """Returns a warning for the client if the mirror's last check of its source failed, or none
-        will come; else empty.
+        """Returns a warning for the client if the mirror at a path failed its last check of the
+        upstream server, or will make no more; else empty.
         """

@@ -104,7 +104,9 @@ class States:
         await self.member_settings.wait()
 
     async def confirm_directory(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
-        """Waits like `confirm`, but only for the directory, which no copy of a pack delays."""
+        """Waits until this node's directory has every acknowledged write; unlike `confirm`, it
+        never waits for the copy of a pack.
+        """
         await self.confirmations.ask(timeout_s)
         await self.member_settings.wait()
 

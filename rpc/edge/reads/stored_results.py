@@ -1,4 +1,5 @@
-"""Looks up the results that apply has stored for earlier attempts of a request.
+"""Looks up the results that the state machine has stored for earlier attempts of a request, so that
+a retry gets the same answer.
 
 This is the edge's only reader of them.
 """
@@ -24,7 +25,9 @@ _NUMBERS_AT_ONCE = 4  # also the gap that ends a search: a purge may erase an at
 
 
 class StoredResults:
-    """Reads stored results from this node's state. Wait for the read index first."""
+    """Reads the results of applied Raft commands by request id, to answer retries. Wait for the
+    read index first.
+    """
 
     def __init__(self, states: States) -> None:
         self._states = states
@@ -32,7 +35,8 @@ class StoredResults:
     async def of(
         self, step: Origin, repository_id: str | None = None, group: int = GROUP_STORAGE
     ) -> log_pb2.Result | None:
-        """Returns one command's result, which may be a rejection, in that repository or in any.
+        """Returns the stored result, maybe a rejection, of the Raft command with the request id of
+        `step`, in the given repository or in any.
 
         Raises Rejected if the id was used for a different request.
         """
@@ -48,7 +52,9 @@ class StoredResults:
     async def applied(
         self, origin: Origin, *steps: Step, groups: Sequence[int] = ()
     ) -> list[StoredResult]:
-        """Returns the results of a request's successful steps (by default all), of any caller."""
+        """Returns the stored results of a request's successful Raft commands of the kinds `steps`
+        (by default all), whoever sent them.
+        """
 
         def read(connection: Connection) -> list[StoredResult]:
             found: list[StoredResult] = []
@@ -65,8 +71,8 @@ class StoredResults:
         return await self._effective(read, groups)
 
     async def first_applied(self, origin: Origin) -> list[StoredResult]:
-        """Returns only the successful results under the request's own id, or that of its first
-        creation.
+        """Returns the successful stored results under two ids only: the request's own, and the one
+        derived for its first attempt to create a repository.
         """
         ids = origin.request_id, origin.id_at(Step.CREATE, 0)
         return await self._effective(lambda connection: stored_results(connection, ids))
@@ -83,8 +89,8 @@ class StoredResults:
         return await self._states.in_thread(read_all)
 
     async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
-        """Returns the results of a request's successful steps, if they have its actor and
-        content.
+        """Returns the stored results of a request's successful Raft commands, if they came from the
+        same user with the same request content.
         """
         return [
             one
@@ -94,7 +100,9 @@ class StoredResults:
         ]
 
     def path_of(self, repository_id: str) -> str:
-        """Returns a repository's path, or its last path; empty while it is staged. Blocks."""
+        """Returns a repository's path, or its last path if it is deleted; empty while it is being
+        filled under a temporary path. Blocks.
+        """
         row = self._states.reader(GROUP_STORAGE).repository(repository_id)
         if row is not None and row.deleted:
             paths = [row.deleted_path or STAGING_PREFIX]

@@ -91,7 +91,7 @@ class CheckQueue:
             self.note((view.repository_id, digest), view.layout, size, files)
 
     async def step(self) -> None:
-        """Checks the files that are due, as far as the budget allows."""
+        """Verifies the checksums of the queued files that are due, within the rate limit."""
         now_s = self._clock()
         self._spent_until_s = max(self._spent_until_s, now_s - _SAVED_S_MAX)
         budget = min(_STEP_BYTES_MAX, (now_s - self._spent_until_s) * self._bytes_per_s)
@@ -110,7 +110,8 @@ class CheckQueue:
 
 
 class UsedFiles:
-    """The verification queues of one process: sent files, failed transfers and indexes.
+    """One process's queues of files whose checksums are to be verified: sent files, files of failed
+    transfers, and pack indexes.
 
     Each has its own budget, so that none can starve another.
     """
@@ -128,8 +129,8 @@ class UsedFiles:
         return BackgroundJob("used files", self.step, _STEP_INTERVAL_S)
 
     async def step(self) -> None:
-        """Queues the indexes and derived files of the repositories in use, and verifies the files
-        that are due.
+        """Queues the pack indexes and related files of the repositories in use for a checksum
+        check, and verifies the queued files that are due.
         """
         for view in self._take_views():
             for row in view.pack_rows:
@@ -143,7 +144,9 @@ class UsedFiles:
 
     @contextlib.contextmanager
     def sending(self, note: Callable[[CheckQueue], None]) -> Iterator[None]:
-        """Wraps a transfer, and then calls `note` with the queue for sent or for failed files."""
+        """Wraps a download, and then calls `note` to queue its files for a checksum check, in the
+        queue for successful or for failed transfers.
+        """
         try:
             yield
         except BaseException:

@@ -53,7 +53,9 @@ def spelling(view: RepositoryView, ref: bytes) -> bytes:
 
 
 def is_ref(view: RepositoryView, name: bytes) -> bool:
-    """Returns whether a whole text is the short or the full name of a ref."""
+    """Returns whether `name` is exactly the short or full name of an existing ref, without a suffix
+    such as `~1`.
+    """
     return name == _without_steps(name) and name in dict(_refs_at_start(view, name))
 
 
@@ -68,7 +70,9 @@ class VisibleCommits:
         self._api = api
 
     async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> Located:
-        """Splits `REV/PATH`; an empty text is HEAD. Raises NotFound, InvalidArgument."""
+        """Resolves a URL's `REV/PATH`, such as `main/src/app.py`, to a commit that the caller may
+        see and a file path; an empty text is HEAD. Raises NotFound, InvalidArgument.
+        """
         text = text or b"HEAD"
         found = list(_refs_at_start(view, text))
         if len(found) > 1:
@@ -81,13 +85,15 @@ class VisibleCommits:
         return await self._located(view, name, ref, text[len(name) :].strip(b"/"), may_write)
 
     async def named(self, view: RepositoryView, name: bytes, *, may_write: bool) -> Located:
-        """Resolves a revision without a path; an empty name is HEAD. Raises as `locate`."""
+        """Resolves a git revision without a file path to a commit that the caller may see; an empty
+        name is HEAD. Raises as `locate`.
+        """
         name = name or b"HEAD"
         ref = dict(_refs_at_start(view, name)).get(name, b"")
         return await self._located(view, name, ref, b"", may_write)
 
     async def fetchable(self, view: RepositoryView, name: bytes) -> bytes:
-        """Resolves a revision to an object id, if the caller could also fetch that object.
+        """Resolves a git revision to an object id, if the caller could also fetch that object.
 
         A tag is not peeled.
         """
