@@ -29,8 +29,8 @@ def ambiguous(
     rules: Sequence[RefRule],
     coming_head: bytes = b"",
 ) -> Iterator[tuple[bytes, bytes, RefRule]]:
-    """Yields (new name, the ref with the same short name, the rule that protects either). All
-    `rules` protect refs.
+    """Finds the new refs whose short name another ref has too, such as a tag `main`, and yields
+    (new ref, other ref, the rule that protects either). All `rules` protect refs.
 
     `head` is the default branch, and `coming_head` the one that the new refs make the default.
     """
@@ -43,7 +43,8 @@ def ambiguous(
 
 
 def rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
-    """Yields the refs that share a short name with `name`.
+    """Yields the full ref names that could share a short name with `name`, such as `refs/tags/main`
+    for `refs/heads/main`.
 
     Each comes with whether that short name spells out the ref's kind, as `heads/main` does.
     """

@@ -57,8 +57,8 @@ class Batches[Item, Answer]:
     async def join(
         self, key: Hashable, item: Item, alone: Callable[[], Awaitable[Answer]]
     ) -> Answer:
-        """Adds an item to the next batch and returns its result, or awaits `alone` if it is not
-        batched.
+        """Adds an item to the next batch for `key` and returns its result; calls `alone` instead if
+        the batch does not handle the item.
 
         A caller that is cancelled before its batch starts is left out of it.
         """

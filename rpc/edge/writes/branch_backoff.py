@@ -72,8 +72,9 @@ class BranchBackoff:
         self._own_losses.append(request_id)
 
     async def before(self, branch: Branch, at_most_s: float) -> None:
-        """Waits for another node's turn at a branch that this node is about to change, if one is
-        due."""
+        """Pauses this node's update of a branch if other nodes have just lost the race for it, so
+        that one of them can go first.
+        """
         winner, loop = self._winners.get(branch), asyncio.get_running_loop()
         if winner is None or loop.time() - winner.won_s > _LATELY_S:
             return

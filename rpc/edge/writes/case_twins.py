@@ -140,7 +140,8 @@ class TwinSearch:
                 yield from self.firsts(spelling, b"/")
 
     def spellings(self, name: bytes, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the case variants that refs use for each folder of a name, and for the whole name.
+        """Yields the case variants that refs use for each leading part of a ref name, such as
+        `refs/heads/Fix` for `refs/heads/fix/a`, and for the whole name.
 
         Each comes with the rest of `name`.
         """
@@ -154,8 +155,8 @@ class TwinSearch:
             spellings = self._extended(spellings, b"/", starts) if rest else []
 
     def firsts(self, start: bytes, end: bytes = b"") -> list[bytes]:
-        """Returns the first new and the first stored ref name that begin with `start` and then
-        `end`.
+        """Returns the first ref name with the prefix `start + end` among the refs being created,
+        and the first among the stored refs.
         """
         self._steps_left -= 1
         prefix = start + end

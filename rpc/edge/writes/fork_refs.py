@@ -50,11 +50,15 @@ class ForkRefs:
         return dataclasses.replace(choice, head=head), refs
 
     def among(self, refs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-        """Returns those of `refs` that the selection matches and that are not hidden. Blocks."""
+        """Returns those of `refs` that the fork takes: they match its patterns and are not hidden.
+        Blocks.
+        """
         matches = compile_patterns(*self.patterns, with_tags=True).match
         return {n: oid for n, oid in refs.items() if matches(n) and not is_hidden(n, self.hidden)}
 
     def message(self) -> log_pb2.SomeRefs:
-        """Converts the selection to its message in the Raft log."""
+        """Converts the fork's ref patterns, hidden prefixes and HEAD to their message in the Raft
+        log.
+        """
         globs = [glob for pattern in self.patterns for glob in globs_of(pattern, with_tags=True)]
         return log_pb2.SomeRefs(globs=globs, hidden=self.hidden, head=self.head)

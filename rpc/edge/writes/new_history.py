@@ -21,8 +21,8 @@ async def find_faults[Fault](
     all_accepted: Callable[[], Awaitable[set[bytes]]],
     ref_count: int,
 ) -> list[Fault]:
-    """Checks the commits that no accepted tip reaches, and returns their faults. Returns none if
-    the commits beyond the tips in `near` have none.
+    """Runs the check `find` on the pushed commits that no existing ref reaches, and returns the
+    violations. Returns none if the commits beyond the tips in `near` have none.
 
     There may be very many refs, so `near` is tried first. That walk gives up when it would cost
     more than all refs do, as for a new branch on top of a long-lived one.

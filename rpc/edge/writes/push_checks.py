@@ -67,7 +67,8 @@ def early_refusals(
 
 
 def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectFormat) -> str:
-    """Returns the refusal for a stale old value. The zero id means absent, as in git.
+    """Returns git's error message for a ref update whose expected old value is out of date. The
+    zero id means absent, as in git.
 
     Tools such as Kargo retry a push only if the reason begins with these words of git.
     """
@@ -76,7 +77,9 @@ def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectF
 
 
 def is_stale_reason(reason: str) -> bool:
-    """Returns whether a refusal comes from `stale_reason`, so that another attempt may succeed."""
+    """Returns whether a ref's error message says that its old value was out of date, so that
+    another attempt may succeed.
+    """
     return reason.startswith("cannot lock ref")
 
 

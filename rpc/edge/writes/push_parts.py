@@ -135,7 +135,8 @@ class PushParts:
         atomic: bool,
         may_be_repeated: bool,
     ) -> None:
-        """Proposes the refs that have no status yet, in parts, one after another.
+        """Proposes the push's refs that are not yet accepted or refused, in consecutive
+        transactions that each fit one log entry.
 
         Raises the QuorepoError of a part that fails. It holds for all refs still without a status.
         """

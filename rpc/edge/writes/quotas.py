@@ -124,7 +124,8 @@ class Quotas:
         return self._directory.remembered(self._stored, path)
 
     async def admit(self, path: str, repository_id: str, files: Mapping[bytes, int]) -> None:
-        """Reserves quota for these files in the repository at `path`. Raises QuotaExceeded.
+        """Reserves quota for packs or LFS files, by digest and size, in the repository at `path`.
+        Raises QuotaExceeded.
 
         The repository may be new there, and its id may be empty.
         """
@@ -133,7 +134,8 @@ class Quotas:
                 raise refusal
 
     async def admit_arrival(self, path: str, repository_id: str, source_id: str) -> None:
-        """Reserves quota for the files of `source_id`, which a repository brings to a free path.
+        """Reserves quota for a repository that arrives at a free path, as by a fork, with the packs
+        and LFS files of the repository `source_id`.
 
         A request for a taken path may be a retry, so it is left to apply.
         """
@@ -176,7 +178,9 @@ class Quotas:
         *,
         reserve: bool = True,
     ) -> list[QuotaExceeded | None]:
-        """Reserves quota for each portion of files in turn; returns a refusal or None for each."""
+        """Reserves quota for several sets of files (digest to size) in turn, and returns a refusal
+        or None for each set.
+        """
         quotas = self.on(path) if portions else []
         if not quotas:
             return [None] * len(portions)
@@ -241,7 +245,9 @@ class Quotas:
         return await self._locked(lambda d, s: bounds.update(d, s, folders), lambda _: fits())
 
     async def shared_in(self, folder: str, digests: Collection[bytes]) -> set[bytes]:
-        """Returns those of the files that several repositories in a quota's folder have."""
+        """Returns those digests whose pack or LFS file several repositories share in a folder with
+        a quota.
+        """
         return await self._with_tallies(
             [folder], lambda: self._tallies.by_folder[folder].more_holders.keys() & digests
         )
@@ -253,8 +259,9 @@ class Quotas:
         )
 
     def job(self) -> BackgroundJob:
-        """Returns the job that counts the folders with quotas, so that a write finds little to
-        count."""
+        """Returns the job that keeps the usage of folders with quotas up to date, so that a write's
+        quota check is fast.
+        """
         return BackgroundJob(
             "quotas", self._follow_once, _FOLLOW_INTERVAL_S, starts_at_once=True, stops_first=True
         )

@@ -39,7 +39,8 @@ class EntryLimit:
 
     @classmethod
     def of(cls, config: NodeConfig) -> EntryLimit:
-        """Returns the limit that a node's configuration sets.
+        """Returns the configured limit on the number and bytes of ref changes in one Raft log
+        entry.
 
         A low limit on the refs of a push also limits a transaction.
         """

@@ -52,7 +52,8 @@ class RepositoryExpiries:
         return self.validated(identity, path, in_s)
 
     def validated(self, identity: Identity, path: str, in_s: float) -> log_pb2.End:
-        """Returns the validated expiry, for a caller that has the right to delete.
+        """Checks that a repository may expire in `in_s` seconds, and returns the expiry for the
+        Raft log; the caller must have the right to delete.
 
         Raises: InvalidArgument, PermissionDenied.
         """

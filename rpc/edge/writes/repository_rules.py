@@ -103,7 +103,8 @@ class RepositoryRules:
     async def ask_about_head(
         self, origin: Origin, view: RepositoryView, change: log_pb2.SetHead
     ) -> None:
-        """Asks the callbacks about a change of HEAD, and pins the old value that they saw.
+        """Asks the callbacks to approve a change of HEAD, and makes `change` conditional on the old
+        value that they saw.
 
         Raises: RefsRefused, Unavailable.
         """
@@ -139,11 +140,14 @@ class RepositoryRules:
         self._check_vacating(path, f"delete {path!r}")
 
     def check_expiry(self, path: str) -> None:
-        """Raises as `check_deletion`, because an expiry is a deletion at a later time."""
+        """Raises PermissionDenied if a rule forbids deleting the repository, because an expiry is a
+        deletion at a later time.
+        """
         self._check_vacating(path, f"give {path!r} an expiry")
 
     def check_undeletion(self, transfer: Transfer) -> None:
-        """Checks that the caller may restore a deleted repository at the target's path.
+        """Checks that the rules and callbacks let the caller undelete a repository at the path of
+        `transfer.target`.
 
         Its refs cannot be examined, so entering a rule's scope needs the same right as leaving it.
 
@@ -161,7 +165,8 @@ class RepositoryRules:
     async def check_rename(
         self, origin: Origin, view: RepositoryView, new_path: str, *, is_dry_run: bool = False
     ) -> Transfer | None:
-        """Checks a rename against the rules and callbacks of both paths, and returns its effect.
+        """Checks a rename against the rules and callbacks of both paths, and returns how it changes
+        who has access.
 
         A dry run asks no callback, because its receiver may act on the request.
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
@@ -183,7 +188,8 @@ class RepositoryRules:
         return transfer
 
     def check_folder_move(self, folder: str, left: Iterable[str]) -> None:
-        """Checks that the caller may take a folder out of the parents `left`, and free its path.
+        """Checks that the rules let the caller rename a folder, which moves it out of the parent
+        folders listed in `left`.
 
         Raises: PermissionDenied.
         """
@@ -193,7 +199,8 @@ class RepositoryRules:
     async def check_in_folder(
         self, origin: Origin, view: RepositoryView, new_path: str, folder: str, *, is_dry_run: bool
     ) -> bool:
-        """Checks a repository that moves with its folder, whose new path is `folder`.
+        """Checks the move of one repository against rules and callbacks, when its whole folder is
+        renamed to `folder`.
 
         That folder's rules and callbacks are copies, and so not new to the refs. Returns whether
         the result depends on the refs. Raises as `check_rename`.

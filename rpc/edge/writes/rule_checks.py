@@ -131,7 +131,9 @@ class RuleChecker:
         accepted: Sequence[bytes],
         packs: Sequence[log_pb2.PackAddition],
     ) -> bool:
-        """Returns whether new tips and accepted ones reach a common commit."""
+        """Returns whether the commits `tips` have a common ancestor with the already accepted
+        commits `accepted`.
+        """
         new = [
             NewPack(p.digest, p.pack, p.index) for p in packs if p.digest not in view.pack_digests
         ]
@@ -222,8 +224,8 @@ class RuleChecks:
         is_new: bool,
         coming_head: bytes = b"",
     ) -> None:
-        """Refuses the changes that would shadow a protected ref by their name, or replace its
-        objects.
+        """Refuses new refs whose short name would shadow a protected ref, and changes in
+        refs/replace/ that could replace its objects.
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
         `coming_head`: the branch that the changes make the default, if they decide that.
@@ -300,7 +302,8 @@ class RuleChecks:
         largest_file_bytes: int | None = None,
         taken: Sequence[bytes] = (),
     ) -> dict[bytes, str]:
-        """Checks ancestry, files and signatures. `is_new`: no ref of `view` is accepted yet.
+        """Runs the rule checks that read objects (ancestry, files and signatures), and returns the
+        refusals by ref name. `is_new`: no ref of `view` is accepted yet.
 
         `is_restore`: a value that a ref held under a signature rule needs no signatures.
         `largest_file_bytes`: if known, it spares the search for files over a limit that it meets.

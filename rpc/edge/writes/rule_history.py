@@ -28,7 +28,8 @@ async def held_under(
     rule: RefRule,
     changes: Sequence[RefChange],
 ) -> set[bytes]:
-    """Returns the changed refs that go back to a value that they had under the rule `trusted`.
+    """Returns the refs that `changes` set back to a value that they had while the signature rule
+    `trusted` applied.
 
     Only the time during which `trusted` was as strict as `rule` counts.
     """

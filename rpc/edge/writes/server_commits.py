@@ -90,7 +90,9 @@ class Built:
 
     @classmethod
     def of(cls, made: Made, expected: bytes | None, taken: Sequence[bytes] = ()) -> Built:
-        """Returns the ref update and the pack for the objects that an operation has made."""
+        """Combines the objects of a server-side commit, merge or tag with the ref's expected old
+        value, ready to be committed.
+        """
         packs = [pack_addition(made.pack)] if made.pack else []
         has_pointers = bool(made.pack and made.pack.has_lfs_pointers)
         return cls(
@@ -215,7 +217,9 @@ class Operations:
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
-        """Starts the read index for `run` while the rest of the request arrives."""
+        """Requests a read index while the rest of an API request arrives, and yields the task to
+        pass to `run`.
+        """
         confirmed = asyncio.create_task(self._reads.states.confirm(timeout_s))
         confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
@@ -229,7 +233,8 @@ class Operations:
         self, path: str, ref: bytes, origin: Origin, build: Build, *, again: bool,
         confirmed: asyncio.Task[None], timeout_s: float = math.inf, is_long: bool = False,
     ) -> Done:  # fmt: skip
-        """Builds a change of `ref` and commits it, at most once for this request.
+        """Calls `build` to make a commit, merge or tag, and moves `ref` through Raft, at most once
+        for this request.
 
         `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
         queue on this node, and none gives up before its time is over. `confirmed` comes from

@@ -21,7 +21,9 @@ SPACE_ADVICE = "; free up space, or retry in a minute, when a repack may have fr
 
 
 class SpaceRequest(NamedTuple):
-    """A request to merge a repository's packs, so that they count less."""
+    """A request that maintenance merge a repository's packs, to free space under a size limit or
+    quota.
+    """
 
     cause: Cause
     folder: str  # of the quota, if that is the cause
@@ -29,12 +31,16 @@ class SpaceRequest(NamedTuple):
 
     @classmethod
     def of(cls, packs: Sequence[PackRow], cause: Cause, folder: str) -> SpaceRequest:
-        """Returns a request that records how many bytes these packs count for now."""
+        """Builds a request to merge a repository's packs, with the bytes that they now count
+        against the size limit or quota.
+        """
         request = cls(cause, folder, 0)
         return request._replace(used_bytes=request.counted_bytes(packs))
 
     def counted_bytes(self, packs: Sequence[PackRow]) -> int:
-        """Returns what the limit or quota counts for these packs, without inherited ones."""
+        """Returns the bytes that these packs count against the size limit or quota, without the
+        packs that a fork inherited.
+        """
         own = [pack for pack in packs if pack.added_counter != INHERITED_COUNTER]
         return sum(map(counted_bytes, own)) if self.cause == "quota" else counted_bytes(*own)
 

@@ -52,7 +52,8 @@ class StagedRepositories:
         self._directory = reads.states.reader(GROUP_DIRECTORY)
 
     async def reserve_path(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
-        """Reserves a staging path for this request, and deletes what earlier attempts left.
+        """Reserves a temporary path under which this request fills a new repository, and deletes
+        what its earlier attempts left.
 
         Raises:
             Unavailable: not known; nothing happened.
@@ -84,7 +85,8 @@ class StagedRepositories:
         verification: Verification,
         head: bytes,
     ) -> log_pb2.TransactionResult:
-        """Creates the staged repository, sets all its refs, and stores `answer` for a retry.
+        """Creates a repository under its temporary path, sets its refs with one transaction for
+        each of `parts`, and stores `answer` for a retry.
 
         Raises:
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
@@ -125,7 +127,7 @@ class StagedRepositories:
     async def publish(
         self, reservation: Reservation, path: str, counter: int, origin: Origin
     ) -> None:
-        """Gives a filled repository its path.
+        """Renames a completely filled repository from its temporary path to its final `path`.
 
         Raises:
             AlreadyExists: the path names another repository by now.
@@ -140,7 +142,9 @@ class StagedRepositories:
             raise
 
     async def drop(self, reservation: Reservation, origin: Origin) -> None:
-        """Tries to delete a staged repository, or to free its path. Raises no QuorepoError."""
+        """Tries to delete an unfinished repository under a temporary path, or to free that path.
+        Raises no QuorepoError.
+        """
         try:
             await self._reservations.delete(reservation, 0, origin.another(), PROPOSE_TIMEOUT_S)
         except NotFound:  # not made yet, or deleted already

@@ -90,7 +90,9 @@ class Terms:
     quotas: Sequence[Quota]
 
     def concern(self, name: bytes) -> bool:
-        """Returns whether a callback or a rule applies to this ref, and so needs its values."""
+        """Returns whether a callback or a rule applies to the ref `name`, so that its old and new
+        object ids must be known.
+        """
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:
@@ -188,7 +190,8 @@ class Gate:
         raise Unavailable("the rules change faster than they are checked", next_step="try again")
 
     async def still_holds(self, proposal: Proposal, verdict: Verdict) -> bool:
-        """Returns whether a verdict is still valid, for a caller that had to wait after `check`.
+        """Returns whether the rules, callbacks and quotas that a transaction was checked against
+        are unchanged, for a caller that had to wait after `check`.
 
         Raises what `RequestContext.require` raises.
         """

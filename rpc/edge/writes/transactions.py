@@ -161,7 +161,8 @@ class Transactions:
         return cls.first_answer(path), cls.first_answer(path, more=True)
 
     async def reserve_path(self, target: Target, origin: Origin, attempt: int = 0) -> Reservation:
-        """Returns the target's reservation, and reserves the path if the repository is new.
+        """Returns the path and id of the repository that a transaction writes to, and reserves them
+        in the directory if it is new.
 
         Raises:
             Unavailable: not known; nothing happened.
@@ -215,7 +216,8 @@ class Transactions:
         walks: Slots | None = None,
         say: Callable[[str], None] | None = None,
     ) -> log_pb2.TransactionResult:
-        """Proposes one transaction; all attempts at one verification carry one request id.
+        """Checks and proposes one transaction of verified ref changes, and returns each ref's
+        result. All attempts at one verification carry one request id.
 
         Args:
             verified: what the changes were verified against.

@@ -28,7 +28,8 @@ class UnattendedForks:
         self._running: dict[Hashable, asyncio.Task[Any]] = {}
 
     async def run[T](self, origin: Origin, fork: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Runs `fork`, after the end of an earlier attempt that its client has left.
+        """Runs `fork` in a task that can outlive its client, after waiting for any abandoned
+        earlier attempt of the same request.
 
         If that attempt made the fork, `fork` finds its stored result. Raises what `fork` raises,
         or the earlier attempt's RefsRefused.

@@ -60,17 +60,19 @@ class Target:
 
     @property
     def prune_epoch(self) -> int:
-        """The repository's prune epoch when the objects were verified."""
+        """The repository's count of prunes when the push was verified, which shows whether objects
+        may have been removed since.
+        """
         return 0 if self.view is None else self.view.row.prune_epoch
 
     @property
     def revision(self) -> int:
-        """The revision counter the objects were checked at."""
+        """The repository's revision counter when the push was verified; 0 if it is new."""
         return 0 if self.view is None else self.view.row.counter
 
     @property
     def checksum(self) -> bytes:
-        """This replica's checksum of the repository at `revision`."""
+        """This replica's checksum of the repository when the push's objects were verified."""
         return b"" if self.view is None else self.view.row.checksum
 
     @property
@@ -86,7 +88,8 @@ class Target:
         return describe(states.layout(self.group), new_repository_id(), (), self.object_format)
 
     def fit(self, view: RepositoryView) -> RepositoryView:
-        """Returns a newer view of the repository in this target's object format.
+        """Returns a newer view of the destination repository in the object format (SHA-1 or
+        SHA-256) that this write uses.
 
         Raises OtherFormat.
         """
@@ -98,7 +101,9 @@ class Target:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verified:
-    """The result of verifying a push: with these packs, the target has every object it needs."""
+    """The result of verifying a push: its destination, and the new packs with which that has every
+    object that the new refs need.
+    """
 
     target: Target
     packs: Sequence[log_pb2.PackAddition] = ()
