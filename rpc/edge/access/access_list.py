@@ -31,7 +31,7 @@ _BATCH = 1000
 
 
 def overlap(one: Resource, other: Resource) -> Resource | None:
-    """Returns the narrower of two resources if one contains the other; else None."""
+    """Returns the narrower of two repositories or folders if one contains the other; else None."""
     if other.path in (one.path, *Resource(one.path).scopes):
         return one
     return other if one.path in Resource(other.path).scopes else None
@@ -48,8 +48,8 @@ class AccessList:
     async def entries(
         self, resource: Resource, after: Position = START
     ) -> AsyncIterator[tuple[Position, AccessEntry | None]]:
-        """Yields, after a cursor, each user or service that may have access, with its entry or
-        None.
+        """Yields each user or service that may have access to a resource, as a page cursor and its
+        row in the access list (or None), starting after `after`.
         """
         if not after[0]:
             others = [*self._file_users(resource), *await self.external(resource)]
@@ -73,8 +73,8 @@ class AccessList:
         return None
 
     async def external(self, resource: Resource) -> list[AccessEntry]:
-        """Returns the bindings, issuers, login callbacks and forges that admit callers who are not
-        users.
+        """Lists the ways in which callers without an account can reach a resource: token issuers
+        and their bindings, login callbacks and forges.
         """
         return [
             *await self._issuers(resource),

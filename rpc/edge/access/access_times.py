@@ -17,7 +17,9 @@ _OF_ACCOUNT = ("user add", "user remove", "user enable", "user disable")
 
 
 def moves_of(directory: Directory, resource: Resource) -> list[PastChange]:
-    """Returns the changes that took a repository from a path, oldest first."""
+    """Returns the entries of the access history in which a repository left a path, as by a rename,
+    oldest first.
+    """
     changes = directory.rows(changes_of, ("",), (resource.repository_id,))
     return [change for change in changes if change.action in _MOVES]
 

@@ -43,19 +43,21 @@ class _Bound(NamedTuple):
 
 
 def stored_bindings(directory: Directory, issuer: str) -> list[access_pb2.Binding]:
-    """Returns the bindings of an issuer, by name."""
+    """Returns an issuer's bindings, which map its tokens' claims to rights, sorted by name."""
     rows = directory.rows(access.policies_on, BINDING, ("/",))
     own = sorted(row for row in rows if row.name.startswith(f"{issuer}/"))
     return [access_pb2.Binding.FromString(row.record) for row in own]
 
 
 def conditions_text(binding: access_pb2.Binding) -> str:
-    """Formats a binding's conditions for people."""
+    """Formats the JWT claims that a binding requires of a token, as `claim=a|b, other=c`."""
     return ", ".join(f"{c.claim}={'|'.join([*c.values, *c.globs])}" for c in binding.conditions)
 
 
 def dropped_restrictions(binding: access_pb2.Binding, old: access_pb2.Binding) -> str:
-    """Formats the old claims and ref patterns that a replacement omits; empty if there are none."""
+    """Formats the required JWT claims and the ref patterns that the binding `old` has and its
+    replacement lacks; empty if there are none.
+    """
     claims = {condition.claim for condition in binding.conditions}
     omitted = [condition for condition in old.conditions if condition.claim not in claims]
     dropped = [conditions_text(access_pb2.Binding(conditions=omitted))] if omitted else []
@@ -65,7 +67,8 @@ def dropped_restrictions(binding: access_pb2.Binding, old: access_pb2.Binding) -
 
 
 def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) -> Limit:
-    """Returns the combined rights of the bindings that match the claims. Raises Unauthenticated.
+    """Returns the rights of an issuer's token: the union of the bindings (mappings from JWT claims
+    to rights) that its claims match. Raises Unauthenticated.
 
     A refusal names claims and never their values, because anyone has a valid token.
     """
@@ -173,8 +176,8 @@ def _limited_to_owner(
 
 
 def check_limit(directory: Directory, issuer: str, binding: access_pb2.Binding) -> None:
-    """Raises InvalidArgument if the binding would exceed the limits on the number or size of
-    bindings.
+    """Raises InvalidArgument if storing this binding of JWT claims to rights would exceed the
+    limits on the number or size of bindings.
     """
     rows = directory.rows(access.policies_on, BINDING, ("/",))
     others = [row for row in rows if row.name != f"{issuer}/{binding.name}"]
@@ -192,7 +195,9 @@ def check_limit(directory: Directory, issuer: str, binding: access_pb2.Binding) 
 def likely_mistakes(
     directory: Directory, binding: access_pb2.Binding, issuer_url: str
 ) -> Iterator[str]:
-    """Returns warnings about a binding that is valid, but may not do what its admin wants."""
+    """Yields warnings about a binding of JWT claims to rights that is valid, but may not do what
+    its admin wants.
+    """
     if not is_known(issuer_url):
         yield (
             "quorepo does not know this issuer's claims; if outsiders get tokens from it too, "

@@ -1,4 +1,4 @@
-"""Finds out why clients would refuse a listener's certificate: its chain, names or key.
+"""Finds out why clients would refuse the TLS certificate of a server port: its chain, names or key.
 
 This is a diagnosis, and grants no trust. A verifier cannot replace it, because the node often lacks
 the root CA that its clients have.
@@ -122,7 +122,9 @@ class Chain:
 
     @property
     def has_known_ca(self) -> bool:
-        """Whether the chain leads to a CA of the system or of the listener's `ca_file`."""
+        """Whether the certificate chain leads to a CA of the system, or of the port's `ca_file`
+        setting.
+        """
         issuers = [issuer for one in self._path for issuer in self._known.issuers_of(one)]
         return any(one in self._known.of_others for one in [self._leaf, *issuers])
 
@@ -151,7 +153,9 @@ class Chain:
         return self.ca_name == other.ca_name and len(key_ids) < 2
 
     def defects(self, earlier: Sequence[Chain] = ()) -> Iterator[Defect]:
-        """Yields the chain's defects. The listener's `earlier` chains show what is missing."""
+        """Yields what is wrong with the certificate chain, such as an expired, missing or misplaced
+        certificate. The port's `earlier` chains show what is missing.
+        """
         for one in dict.fromkeys([*self._path, self._root or self._leaf]):
             if not self._is_valid(one):
                 # Clients use their own copy of a root, which may have been extended.

@@ -1,4 +1,4 @@
-"""Decides whether a TLS listener switches to a new certificate from its files, and what it warns
+"""Decides whether a server port switches to a new TLS certificate from its files, and what it warns
 of.
 """
 
@@ -40,13 +40,15 @@ class Assessment:
 
     @property
     def evident(self) -> list[Defect]:
-        """The defects that make ordinary clients fail."""
+        """The certificate's defects that make ordinary TLS clients fail."""
         return [one for one in self.defects if one.is_evident]
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class CertificateChoice:
-    """Compares the certificates that a listener's files have over time."""
+    """Decides whether a server port's new TLS certificate may replace the one in use, by comparing
+    their defects.
+    """
 
     host: str  # the name that clients use; empty: unknown
     is_grpc: bool
@@ -67,7 +69,9 @@ class CertificateChoice:
         return self._assess(offered, now).evident
 
     def note_served(self, served: _Certificates, now: datetime.datetime) -> Assessment:
-        """Records which certificate the listener serves now, and assesses it."""
+        """Records which TLS certificate the server port now presents, and returns its defects and
+        expiry.
+        """
         found = self._assess(served, now)
         if served != self._served:
             self._served = served

@@ -65,7 +65,9 @@ class ServerKeys:
                 raise ConfigError(f"git.other_signing_key_files {str(path)!r}: {error}") from None
 
     def report_expiry(self, metrics: EdgeMetrics) -> None:
-        """Adds a key that expires to the gauge, and so to the alert, of the certificates."""
+        """Exports the remaining life of the server's commit-signing key in the metric for
+        certificate expiry, so that the same alert covers it.
+        """
         if self.expires_s < math.inf:
             gauge = metrics.listener_certificate_expiry.labels("signing")
             gauge.set_function(lambda: self.expires_s - time.time())
@@ -118,8 +120,8 @@ class CommitKeys:
         return signs_commits(self.directory, Resource(view.path, view.repository_id), ref)
 
     async def signer(self, view: RepositoryView, caller: str, copied: list[ListSigners]) -> Signer:
-        """Returns the server's signing key for one job, with the public keys for the commits that
-        it copies.
+        """Returns what a worker needs to sign commits as the server: the private key, and the
+        public keys to verify the commits that it copies.
 
         Raises what workers raise.
         """

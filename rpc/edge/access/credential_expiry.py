@@ -36,7 +36,9 @@ def credential_name(proof: Proof) -> str:
 
 
 def expiry_warning(proof: Proof, expires_ms: int) -> str:
-    """Returns the line for the user's terminal. It is ASCII, as a gRPC header must be."""
+    """Returns the line that tells a user when their token or key expires, and what to do. It is
+    ASCII, as a gRPC header must be.
+    """
     when = time.strftime("%Y-%m-%d at %H:%M UTC", time.gmtime(expires_ms // 1000))
     return f"warning: your {credential_name(proof)} expires on {when}; {_ADVICE[proof.kind]}"
 

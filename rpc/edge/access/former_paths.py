@@ -30,7 +30,8 @@ def moved_from(directory: Directory, path: str) -> Resource | None:
 
 
 def served_at(directory: Directory, path: str) -> Resource | None:
-    """Returns the renamed repository that a fetch at a normalized path gets; None at other paths.
+    """Returns the renamed repository to which a fetch at its former (normalized) path is
+    redirected; None at other paths.
 
     A mirrored folder keeps the paths that it follows, and creates their repositories again.
     """
@@ -42,7 +43,9 @@ def served_at(directory: Directory, path: str) -> Resource | None:
 
 
 def rename_notice(old: str, address: str, url_of: UrlOf) -> str:
-    """Returns the line for a client that asked for the path `old`, and is served `address`."""
+    """Returns the warning that the repository `old` was renamed, for a git client that is served
+    from the new path in `address`.
+    """
     new, at, _moment = address.partition(AT)
     advice = "use that path" if at else _set_url(old, url_of(new))
     return f"warning: repository {old!r} was renamed to {new!r}; {advice}\n"

@@ -45,8 +45,8 @@ def grants_on(directory: Directory, account: str, resource: Resource) -> list[Gr
 def in_force(
     directory: Directory, grants: Iterable[GrantRow], resource: Resource
 ) -> list[GrantRow]:
-    """Returns the grants, but omits a creator's admin grant while that user may not write in the
-    folder.
+    """Filters out the `admin` grant of a repository's creator while that user may not write in its
+    folder, and returns the other grants.
     """
     return [
         grant

@@ -188,7 +188,8 @@ class Logins:
             return ANONYMOUS
 
     async def for_git(self, authorization: str, repository: str, client: str) -> Identity:
-        """Authenticates git or git-lfs, at the forge if that decides who may read the path.
+        """Authenticates git or git-lfs, by asking the upstream forge if the repository is in a
+        cache whose forge decides who may read.
 
         Raises as `for_fetch`, and also that forge's refusals.
         """
@@ -282,7 +283,9 @@ class Logins:
         return await self._identify_guest(Credential.of_key(key), "")
 
     async def by_sealed(self, presented: Proof | Credential, path: str) -> Identity:
-        """Logs in with the credential from a cookie or a transfer token. `path` is normalized."""
+        """Authenticates a caller by the credential that was encrypted in its session cookie or LFS
+        transfer token. `path` is normalized.
+        """
         if isinstance(presented, Proof):
             return await self._log_in((presented,), True)
         if self._directory.is_due:
@@ -307,7 +310,7 @@ class Logins:
         return in_file or self._replicated(identity.proof, overtime_ms)
 
     def as_maker(self, identity: Identity) -> Minted:
-        """Returns the claims that a token inherits when this caller mints it."""
+        """Returns the JWT claims that a new token inherits from the caller who mints it."""
         proof = identity.proof
         if proof is None:
             raise PermissionDenied(f"{identity.user!r} is not a cluster user and cannot mint")

@@ -43,7 +43,9 @@ class FolderOptions(msgspec.Struct, frozen=True):
 
     @property
     def advice_to_serve_stale(self) -> str:
-        """The advice for an error that tells how to let this folder serve its last known refs."""
+        """The hint, for an error message, on how an admin lets this mirrored folder serve its last
+        known refs.
+        """
         command = f"quorepo mirror resume --no-refuse-stale {last_argument(self.path)}"
         return f"an admin can allow old refs with: {command}"
 
@@ -73,7 +75,8 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def remote_url(self) -> str:
-        """The URL to call and to show. Azure DevOps refuses the `.git` that a folder appends.
+        """The URL of the mirror's remote repository, for requests and for display. Azure DevOps
+        refuses the `.git` that a folder appends.
 
         The stored URL keeps it, as in the records of all releases.
         """
@@ -94,22 +97,24 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def forge_decides(self) -> bool:
-        """Whether the source decides who may read."""
+        """Whether the upstream forge, instead of the cluster's grants, decides who may read the
+        mirror.
+        """
         return self.folder is not None and self.folder.forge_decides
 
     @property
     def matcher(self) -> re.Pattern[bytes]:
-        """Matches the full names of its refs."""
+        """The regex that matches the full names of the refs that the mirror copies."""
         return compile_patterns(*self.patterns, with_tags=True)
 
     @property
     def refuses_stale(self) -> bool:
-        """Whether a read fails rather than get old refs."""
+        """Whether a read fails, rather than get old refs, when the mirror cannot be updated."""
         return self.folder.refuse_stale if self.folder else bool(self.refuses_as_orphan)
 
     def url_for(self, path: str) -> str:
-        """Returns the source of a repository below this folder; empty if the folder does not follow
-        it.
+        """Returns the upstream URL of the repository at `path` in this mirrored folder; empty if
+        the folder does not mirror that path.
         """
         assert self.folder is not None
         rest = path.removeprefix(self.folder.path)
@@ -119,7 +124,9 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
 
 def folder_of(directory: Directory, path: str) -> MirrorRecord | None:
-    """Returns the nearest mirrored folder above a normalized path, if it follows that path."""
+    """Returns the nearest mirrored folder above a normalized path; None if there is none, or its
+    patterns exclude the path.
+    """
     return directory.remembered(_folder_of, directory, path) if directory.is_in_use else None
 
 
@@ -129,7 +136,7 @@ def _folder_of(directory: Directory, path: str) -> MirrorRecord | None:
 
 
 def nearest_folder(directory: Directory, path: str) -> MirrorRecord | None:
-    """Returns the nearest mirrored folder above a path, even if it does not follow that path."""
+    """Returns the nearest mirrored folder above a path, even if its patterns exclude the path."""
     rows = directory.rows(policies_on, MIRROR, Resource(path).scopes)
     return decoded(max(rows, key=lambda row: len(row.scope)).record) if rows else None
 
@@ -167,12 +174,14 @@ def is_below_seal(directory: Directory, path: str) -> bool:
 
 
 def encoded(record: MirrorRecord) -> bytes:
-    """Returns a record's stored form. The index `SEALED_MIRRORS` searches these bytes."""
+    """Encodes a mirror's settings as JSON for storage. The index `SEALED_MIRRORS` searches these
+    bytes.
+    """
     return msgspec.json.encode(record)
 
 
 def decoded(record: bytes) -> MirrorRecord:
-    """Reads a stored record."""
+    """Decodes a mirror's settings from their stored JSON."""
     return msgspec.json.decode(record, type=MirrorRecord)
 
 

@@ -12,7 +12,11 @@ from quorepo.v1 import access_pb2
 
 
 def narrowed_issuer(then: bytes, later: bytes) -> bytes:
-    """Intersects two records of an issuer. Returns b"" if the result would allow nothing."""
+    """Returns a token issuer's settings with only the keys and rights that both the restored
+    version `then` and the newer version `later` have.
+
+    Returns b"" if the result would allow nothing.
+    """
     old, new = access_pb2.Issuer.FromString(then), access_pb2.Issuer.FromString(later)
     old.public_keys[:] = [key for key in old.public_keys if key in new.public_keys]
     old.discovers &= new.discovers
@@ -30,8 +34,8 @@ def _within(paths: Sequence[str], others: Sequence[str]) -> list[str]:
 
 
 def narrowed_callback(then: bytes, later: bytes) -> bytes:
-    """Returns a callback's restored record `then`, with the secret and owner of its newer record
-    `later`.
+    """Returns a callback's settings from a backup (`then`), with the secret and owner of its newer
+    settings (`later`).
 
     It authenticates callers only if `later` does too. If its URL was given up since, it is stopped:
     a removal would leave its path open.

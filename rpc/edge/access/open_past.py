@@ -35,8 +35,8 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
 def readable_since_ms(
     directory: Directory, identity: Identity, resource: Resource, created_ms: int
 ) -> int:
-    """Returns the time after which a visible ref must have reached an object, for this reader to
-    get it by its id.
+    """Returns the cutoff for reading objects by id: this caller gets only those that a visible ref
+    has reached since that time.
 
     It is 0 if the caller may read the past. `created_ms` is the repository's.
     """

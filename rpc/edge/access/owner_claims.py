@@ -1,4 +1,5 @@
-"""Checks that a binding's condition distinguishes its owner's CI jobs from everybody else's.
+"""Checks that the JWT claims which a binding requires admit only one account's CI jobs, and not
+everybody's on that platform.
 
 Anybody gets tokens from GitHub, gitlab.com and Buildkite, so only claims that are known to name an
 owner count there. For another issuer an unknown claim counts too, because only its admin knows the
@@ -54,8 +55,8 @@ ONLY_PEOPLE = access_pb2.ClaimCondition(claim="sub", globs=[f"{n}*" for n in ran
 
 
 def is_known(issuer_url: str) -> bool:
-    """Returns whether the issuer is a well-known platform, for which we know who can get which
-    claims.
+    """Returns whether a token issuer is a platform such as GitHub, for which we know which JWT
+    claims identify an account.
     """
     return urlsplit(issuer_url).hostname in _KNOWN_HOSTS
 
@@ -93,7 +94,8 @@ def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> boo
 
 
 def names_a_gitlab_group(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
-    """Returns whether a condition names groups of a company's own GitLab.
+    """Returns whether a condition on a token's JWT claim requires membership in groups of a
+    self-hosted GitLab.
 
     That is safe only with ONLY_PEOPLE: an outsider's job has the groups of whoever started it.
     """

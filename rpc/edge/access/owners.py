@@ -53,13 +53,13 @@ class _Owner(NamedTuple):
 
 
 def owner_name(record: bytes) -> str:
-    """Returns the user that a record names."""
+    """Returns the user name from the encoded owner of a callback, webhook or mirror."""
     return _Owner(*json.loads(record)).user
 
 
 def has_outlived_token(record: bytes, now_ms: int) -> bool:
-    """Returns whether the token that set up a callback, webhook or mirror has expired, so that its
-    user's other credentials count.
+    """Returns whether the token with which an owner set up a callback, webhook or mirror has
+    expired. Then the user's other credentials count instead.
     """
     return 0 < _Owner(*json.loads(record)).expires_ms <= now_ms
 
@@ -163,7 +163,9 @@ class Owners:
         return ""
 
     def job(self) -> BackgroundJob:
-        """Returns the job that counts the stopped callbacks."""
+        """Returns the job that counts the suspended callbacks, such as those whose owner is no
+        longer an admin.
+        """
         return BackgroundJob("stopped callbacks", self._count_stopped, _COUNT_INTERVAL_S)
 
     async def _count_stopped(self) -> object:

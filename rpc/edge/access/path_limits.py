@@ -42,8 +42,8 @@ def bans_on(directory: Directory, resource: Resource, ban: Ban) -> list[Rule]:
 
 
 def may_change(directory: Directory, identity: Identity, rule: Rule) -> bool:
-    """Returns whether an admin of a rule's path may change the rule, which a higher admin may have
-    set.
+    """Returns whether an admin of a rule's path may change the rule: if it was set from a parent
+    folder, only that folder's admins may.
     """
     return not rule.set_from.endswith("/") or administers(
         directory, identity, Resource(rule.set_from)

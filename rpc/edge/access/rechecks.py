@@ -19,14 +19,16 @@ _GRANTS = ("grant", "revoke", "revoke below", "user add")
 
 
 def action_key(action: str, subject: str) -> str:
-    """Returns the key under which `Rechecks.hold` watches one action of the access history on one
-    subject.
+    """Returns the key with which `Rechecks.hold` watches for one kind of access change (`action`)
+    to one user, group or issuer (`subject`).
     """
     return f"/{subject} {action}"
 
 
 class Rechecks[T]:
-    """Tracks authorized items, and reports those whose rights may have changed since."""
+    """Tracks authorized idle event streams and webhooks, and reports those whose rights may have
+    changed since their last check.
+    """
 
     def __init__(self, directory: Directory, users_file: UsersFile, *ignored: str) -> None:
         """`ignored` has further actions of the access history that affect no item."""
@@ -39,8 +41,8 @@ class Rechecks[T]:
         self._local_facts: object = None
 
     def hold(self, item: T, subject: str, scopes: Iterable[str], expires_ms: int) -> None:
-        """Tracks an item that was just authorized, with no `await` in between. `subject` is a user
-        or an issuer.
+        """Watches an event stream or webhook for changes of its rights. It must have just been
+        authorized, with no `await` in between. `subject` is a user or an issuer.
         """
         if not self.held.keys_of:
             self._local_facts = self._users_file.users, self._directory.is_stale
@@ -50,12 +52,12 @@ class Rechecks[T]:
             self._next_expiry_ms = min(self._next_expiry_ms, expires_ms)
 
     def discard(self, item: T) -> None:
-        """Removes an item if it is present."""
+        """Stops watching an event stream or webhook for changes of its rights, if present."""
         self.held.discard(item)
         self._expiries.pop(item, None)
 
     def pop_due(self) -> set[T]:
-        """Removes and returns the items whose rights may have changed."""
+        """Removes and returns the event streams or webhooks whose rights may have changed."""
         if not self.held.keys_of:
             return set()
         due = self._affected()

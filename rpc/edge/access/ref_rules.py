@@ -79,7 +79,9 @@ class RefRule:
         return protections == ["protected_files"]
 
     def has(self, traits: Trait) -> bool:
-        """Returns whether the rule sets a restriction of refs that has any of these traits."""
+        """Returns whether the rule sets a restriction of refs in any of the categories `traits`,
+        such as signatures or files.
+        """
         return has_trait(self, traits)
 
     @property
@@ -94,7 +96,7 @@ class RefRule:
 
     @property
     def starts(self) -> list[bytes]:
-        """Prefixes of which each matching ref has one."""
+        """The ref name prefixes that cover the pattern: every matching ref begins with one."""
         return starts_of(self.pattern) if self.pattern else [b""]
 
     @property
@@ -139,8 +141,8 @@ def file_rules(directory: Directory, resource: Resource) -> list[FileRule]:
 
 
 def caller_name(identity: Identity) -> str:
-    """Returns the caller as one word for a commit: a user, or SOURCE:SUB with both parts
-    URL-quoted.
+    """Returns the caller's name as one word, to record in a commit: the user, or `SOURCE:SUB` for a
+    subject of an issuer or callback, both URL-quoted.
     """
     maker = identity.minted_by or identity.user
     if identity.account or ":" not in maker:
@@ -196,8 +198,8 @@ def rules_for(
 
 
 def may_restore_copy(directory: Directory, identity: Identity, path: str) -> bool:
-    """Returns whether the caller may fill a restore's temporary repository at `path` despite the
-    rules.
+    """Returns whether the caller may bypass the rules at `path`: only an admin of `/` may, in the
+    temporary repository that a restore fills.
 
     An admin of `/` could also lift the rules, but that would open all of the folder's repositories.
     """
@@ -225,7 +227,7 @@ def for_unreviewed(rule: RefRule) -> RefRule:
 
 
 def who_can_edit(rule: RefRule) -> str:
-    """Returns the end of a refusal that names the way to change a rule's protected files."""
+    """Returns a refusal's closing hint on who may change a rule's protected files, and how."""
     if rule.needs_acceptance:
         return (
             ": the call takes commits from another repository or an unprotected ref; review their "
@@ -238,7 +240,8 @@ def who_can_edit(rule: RefRule) -> str:
 
 
 def who_can_push(rule: RefRule, applicable: Iterable[RefRule]) -> str:
-    """Returns the end of a refusal that names the rule's pushers, or "" if it shows none.
+    """Returns the hint on who may push under a rule, to append to a refusal; empty if the rule
+    shows no names.
 
     A pusher must satisfy all `applicable` rules, so it also mentions those that may exclude one.
     """

@@ -96,7 +96,9 @@ class RefusedLogins:
     def report_error(
         self, via: str, client: str, path: str, error: Exception, has_credential: bool = True
     ) -> None:
-        """Calls `report` with the reason for an error, and the owner of a known credential."""
+        """Counts and logs a login that failed with `error`, and names the credential's owner if
+        known.
+        """
         why = WRONG_CREDENTIAL if has_credential else "no credential"
         if isinstance(error, RefusedToken):
             why = error.why

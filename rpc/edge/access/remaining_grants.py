@@ -40,7 +40,9 @@ def reaching(
 
 
 def reaching_as_group(connection: Connection, user: str, group: str) -> list[tuple[GrantRow, str]]:
-    """Returns the grants that give a user a role where `group` has one, each with its path."""
+    """Returns a user's grants, with their paths, on the repositories and folders where `group` has
+    a role too.
+    """
     resources = [
         Resource(path, "" if grant.scope.endswith("/") else grant.scope)
         for grant, path in _grants_of(connection, group, "/")
@@ -52,7 +54,9 @@ def reaching_as_group(connection: Connection, user: str, group: str) -> list[tup
 def page_in_force(
     connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
 ) -> list[tuple[GrantRow, str]]:
-    """Returns a page of the grants below a path, without the suspended grants of creators."""
+    """Returns a page of the grants below a path, without the `admin` grants of creators who may no
+    longer write in the folder.
+    """
     page: list[tuple[GrantRow, str]] = []
     while len(page) < limit:
         rows = access.grants_below(connection, path, subject, after, limit)

@@ -48,7 +48,8 @@ class Transfer:
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
-        """Writes the grants that keep excluded users out, before the repository gets its path.
+        """Writes the grants that keep users who were denied the original repository out of its fork
+        or new location, before that gets its path.
 
         Raises Unavailable.
         """
@@ -69,7 +70,8 @@ class Restrictions:
     states: States
 
     def of_fork(self, identity: Identity, source: Resource, path: str) -> Transfer:
-        """Works out who would gain access by a fork, and which exclusions to keep.
+        """Works out who would gain access by forking `source` to `path`, and which denied users
+        must stay denied.
 
         Raises PermissionDenied.
         """
@@ -81,7 +83,8 @@ class Restrictions:
         return transfer
 
     def of_move(self, identity: Identity, source: Resource, path: str) -> Transfer:
-        """Works out who would gain access by a rename, and which exclusions to keep.
+        """Works out who would gain access by renaming `source` to `path`, and which denied users
+        must stay denied.
 
         Raises PermissionDenied.
         """
@@ -95,7 +98,8 @@ class Restrictions:
         return transfer
 
     async def of_undeletion(self, source: Resource, path: str) -> Transfer:
-        """Works out who would gain access by an undeletion, and which exclusions to keep.
+        """Works out who would gain access by undeleting `source` at `path`, and which denied users
+        must stay denied.
 
         Call `check_undeletion` before carrying it out.
         """
@@ -113,8 +117,8 @@ class Restrictions:
         self._check_public(identity, transfer.gains, what)
 
     async def of_push(self, identity: Identity, path: str) -> Transfer | None:
-        """Works out which exclusions to keep for a push to a free path, which may bring back
-        deleted history.
+        """Works out which denied users must stay denied when a push recreates a deleted
+        repository's path, and so may bring back its history.
 
         Returns None if that repository is gone. Raises PermissionDenied, Unavailable.
         """
@@ -138,7 +142,9 @@ class Restrictions:
         return transfer
 
     async def write(self, transfer: Transfer, repository_id: str, origin: Origin) -> None:
-        """Proposes the grants that keep a transfer's exclusions on the target repository."""
+        """Proposes the grants that keep denied users out of a forked, moved, undeleted or recreated
+        repository.
+        """
 
         async def grant(subject: str, role: str) -> int:
             entry = SetGrant(subject=subject, scope=repository_id, role=role)
@@ -168,8 +174,8 @@ class Restrictions:
             ) from error
 
     def warnings(self, identity: Identity, transfer: Transfer, repository_id: str) -> list[str]:
-        """Returns warnings on who stays excluded and who has gained access, as far as the caller
-        may know.
+        """Returns warnings after a fork, move or undeletion on who stays denied and who has gained
+        access, as far as the caller may know.
         """
         others_gain = any(gain.subject != identity.account for gain in transfer.gains)
         if not (transfer.kept or others_gain or transfer.is_partial):
@@ -192,8 +198,10 @@ class Restrictions:
         return [kept, *gained] if transfer.kept else gained
 
     def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
-        """Returns warnings on the exclusions that a still empty repository has inherited. git-lfs
-        creates it ahead of the push, and shows no message.
+        """Returns warnings on the users who are denied a still empty repository because they were
+        denied its predecessor at that path.
+
+        Such a repository is created ahead of the push by git-lfs, which shows no message.
 
         Raises Unavailable.
         """

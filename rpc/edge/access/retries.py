@@ -200,7 +200,8 @@ class Retries:
         return [one for one in await self.reads.results.applied(origin) if one.actor in actors]
 
     async def first_attempt_ms(self, origin: Origin, view: RepositoryView) -> int:
-        """Returns the log time of a request's first attempt, which marks it in the log.
+        """Returns the log time of a request's first attempt, by proposing a no-op Raft entry whose
+        id all its attempts share.
 
         Raises RequestExpired, Unavailable.
         """
@@ -236,7 +237,9 @@ class Retries:
             log.info("could not store a request's receipt", extra=fields(error=str(error)))
 
     async def may_have_answer(self, origin: Origin, repository_id: str) -> bool:
-        """Returns whether the caller may read an answer's repository, or made the request."""
+        """Returns whether the caller may see a request's stored result: it may read the repository,
+        or made the request.
+        """
         if origin.ctx is None or self.visible_repositories.may_read(
             origin.ctx.identity, repository_id
         ):
@@ -245,7 +248,8 @@ class Retries:
         return origin.actor in [one.actor for one in await self._results_in(origin, repository_id)]
 
     async def check_answer(self, origin: Origin, repository_id: str) -> None:
-        """Checks that the caller may see a request's answer. It may be called after a write.
+        """Raises unless the caller may see the stored result for its request id in a repository. It
+        may be called after a write.
 
         It also refuses the answer to a different request. Raises Rejected,
         OutcomeUnknown.

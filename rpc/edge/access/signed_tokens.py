@@ -142,7 +142,9 @@ class UnknownKey(RefusedToken):
 
 
 def checked_operations(operations: Sequence[str]) -> tuple[str, ...]:
-    """Returns the operations as a tuple. Raises InvalidArgument for an unknown one."""
+    """Validates the names of the operations that a token allows, and returns them as a tuple.
+    Raises InvalidArgument for an unknown one.
+    """
     if unknown := sorted(set(operations) - set(OPERATIONS)):
         raise InvalidArgument(
             f"operation {unknown[0][:80]!r} is not one of {', '.join(OPERATIONS)}"
@@ -159,7 +161,9 @@ class MintedAccessClaims(AccessClaims):
     also: AccessClaims | None = None
 
     def limit(self) -> Limit:
-        """Returns what these claims and `also` allow. One of them must allow the whole action."""
+        """Returns what a minted token allows: its main set of permissions, and the optional second
+        set in its claim `also`. One of them must allow the whole action.
+        """
         own = super().limit()
         if self.also is None:
             return own
@@ -188,7 +192,9 @@ class Minted(BaseModel):
 
 
 def cached_by_token[Function: Callable[..., Any]](count: int) -> Callable[[Function], Function]:
-    """Caches a function of a token. It keeps few long ones, because anybody can send them."""
+    """Returns a decorator that keeps an LRU cache of `count` results for a function whose first
+    argument is a token. It keeps few long ones, because anybody can send them.
+    """
 
     def decorate(function: Function) -> Function:
         of_short = functools.lru_cache(count)(function)

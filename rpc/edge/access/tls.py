@@ -1,4 +1,5 @@
-"""TLS for client listeners: which certificate they present, and when it is replaced.
+"""TLS for the HTTP, gRPC and metrics ports: which certificate they present, and when it is
+replaced.
 
 An unusable change is logged, and the previous certificate stays.
 
@@ -100,7 +101,7 @@ class _WatchedFiles:
 
 
 class ListenerCertificate:
-    """Loads, renews and reloads the TLS certificate of one listener.
+    """Loads, renews and reloads the TLS certificate of one server port: HTTP, gRPC or metrics.
 
     `check` runs `refresh` in a thread, which alone changes it. Any thread may read it.
     """
@@ -158,7 +159,7 @@ class ListenerCertificate:
         return self._context
 
     def credentials(self) -> ServerCredentials:
-        """Returns what the listener currently serves with."""
+        """Returns the certificate chain, key and client CAs that the server port currently uses."""
         return self._credentials
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
@@ -223,7 +224,9 @@ class ListenerCertificate:
         )
 
     def refresh(self) -> None:
-        """Checks the files and the clock once. Blocks."""
+        """Reloads the certificate and CA files if they changed, renews the certificate if due, and
+        logs its problems. Blocks.
+        """
         reloaded = [self._pair_files.reload(is_due=self._is_renewal_due())]
         reloaded += [files.reload() for files in self._ca_files.values()]
 
@@ -395,7 +398,9 @@ def _optional_cas(path: Path | None) -> bytes:
 
 
 def load_listener_cas(name: str, tls: ListenerTls) -> bytes | None:
-    """Checks a listener's CA files, and returns those of its clients as PEM. Raises ConfigError."""
+    """Checks a server port's CA files, and returns the CAs for client certificates as PEM. Raises
+    ConfigError.
+    """
     _check_ca_file(name, tls)
     return _read_client_cas(name, tls)
 
@@ -415,7 +420,9 @@ def _read_client_cas(name: str, tls: ListenerTls) -> bytes | None:
 def listener_certificates(
     config: NodeConfig, metrics: EdgeMetrics, names: Sequence[str] = ("http", "grpc", "metrics")
 ) -> dict[str, ListenerCertificate]:
-    """Loads the certificates of the named listeners that have TLS. Raises ConfigError."""
+    """Loads the TLS certificates of the named server ports, and skips those without TLS. Raises
+    ConfigError.
+    """
     advertise = config.advertise
     advertised = {
         "http": advertise.http_url.partition("://")[2].partition("/")[0],
@@ -450,7 +457,7 @@ def _host(location: str) -> str:
 
 
 def trusted_by(tls: ListenerTls, cluster: TlsSection) -> bytes | None:
-    """Returns the CAs with which to verify the same client listener on another node.
+    """Returns the CAs with which to verify another node's port that has the TLS settings `tls`.
 
     None leaves the choice to the library. Raises ConfigError.
     """

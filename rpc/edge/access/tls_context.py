@@ -12,14 +12,16 @@ from quorepo.storage.errors import ConfigError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerCredentials:
-    """The chain, key and client CAs of a listener, as PEM."""
+    """The TLS certificate chain, key and client CAs of a server port, as PEM."""
 
     chain_pem: bytes
     key_pem: bytes = dataclasses.field(repr=False)
     client_ca_pem: bytes | None = None  # None: clients need no certificate
 
     def context(self, section: str) -> ssl.SSLContext:
-        """Returns a new context with these credentials. Raises ConfigError."""
+        """Returns a new server-side `SSLContext` with this certificate chain, key and client CAs.
+        Raises ConfigError.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
@@ -35,7 +37,8 @@ class ServerCredentials:
 
 
 class SwitchingContext(ssl.SSLContext):
-    """Gives each new connection of an event loop the `current` context.
+    """An `SSLContext` that hands each new connection to the replaceable context in `current`, so
+    that certificates can change at run time.
 
     A switch in the SNI callback would keep the first context's sessions and ticket keys. A client
     could then resume its session after its CA was removed.
@@ -44,6 +47,7 @@ class SwitchingContext(ssl.SSLContext):
     current: ssl.SSLContext | None = None  # without one, handshakes fail
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """Starts TLS on a new connection with the most recently loaded certificate (`current`)."""
         if self.current is None:
             return super().wrap_bio(*arguments, **options)
         return self.current.wrap_bio(*arguments, **options)

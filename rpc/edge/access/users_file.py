@@ -85,7 +85,9 @@ class FileUsers:
         return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
 
     def derived_key(self, purpose: bytes) -> bytes:
-        """Returns a key that stands in for the cluster's while there is no majority."""
+        """Derives a secret key from the users file's tokens, to use instead of the cluster's
+        signing key while there is no majority.
+        """
         digests = b"".join(sorted(self._digests.values())) or _SECRET_WITHOUT_TOKENS
         return hmac.new(digests, b"quorepo " + purpose, hashlib.sha256).digest()
 

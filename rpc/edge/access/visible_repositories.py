@@ -99,8 +99,8 @@ class VisibleRepositories:
     async def readable_paths(
         self, identity: Identity, after: str, prefix: str, containing: str = ""
     ) -> AsyncIterator[tuple[list[PathRow], str]]:
-        """Yields the paths that the caller may read in sorted batches, each with a cursor if it has
-        one.
+        """Yields the repository paths that the caller may read in sorted batches, each with the
+        `after` value that resumes behind it, or "".
 
         A path may be only reserved, or its repository deleted.
         """
@@ -155,5 +155,5 @@ class VisibleRepositories:
 
 
 def deleted_at(row: RepositoryRow) -> Resource:
-    """Returns the resource whose grants apply to a deleted repository."""
+    """Returns a deleted repository's last path and id, as the target of permission checks."""
     return Resource(row.deleted_path or "/", row.repository_id)
