@@ -30,7 +30,9 @@ class Conversation:
         return is_first
 
     def expect_push(self, user: str, path: str) -> None:
-        """Notes that the first request got a linearizable advertisement for a push."""
+        """Records that the connection began with an up-to-date ref advertisement for a push, so
+        that the push may reuse its read index.
+        """
         self._push, self._push_until = (user, path), time.monotonic() + _PUSH_FOLLOWS_S
 
     def is_expected_push(self, user: str, path: str) -> bool:

@@ -20,7 +20,8 @@ def skipped_if_unavailable() -> Iterator[None]:
 
 
 def after_proposal(damage: DamagedState) -> OutcomeUnknown:
-    """Returns "outcome unknown" for a write that found the damage after its Raft proposal.
+    """Returns the "outcome unknown" error for a write that found this node's SQLite state damaged
+    after its Raft proposal.
 
     A rejection would say that it failed.
     """

@@ -52,7 +52,8 @@ class LogTurns:
 
     @contextlib.asynccontextmanager
     async def take(self, cost_us: int) -> AsyncIterator[None]:
-        """Waits until an entry may be proposed. The block proposes it, and waits for its result.
+        """Waits until a Raft entry that takes `cost_us` to apply may be proposed. The block
+        proposes it, and waits for its result.
 
         Raises Unavailable after `push.wait_s`, at the request's deadline, or if the queue is full.
         """
@@ -70,8 +71,8 @@ class LogTurns:
                 yield
 
     def pause(self, seconds: float) -> None:
-        """Delays the next expensive entry, so that requests of several entries can finish before
-        it.
+        """Delays the next Raft entry that is expensive to apply, so that requests that need several
+        entries can finish before it.
         """
         ends = asyncio.get_running_loop().time() + seconds
         self._next_turn_at = max(self._next_turn_at, ends)

@@ -21,7 +21,9 @@ _SALT_BYTES = 16
 
 
 class NodeCounts:
-    """One process's access to a table of counters with a row for each process."""
+    """One process's access to the node's counters of running calls and buffered bytes, a table in
+    shared memory with a row for each process.
+    """
 
     def __init__(self, descriptor: int = -1, row: int = 0) -> None:
         """Maps the file that `format_counts` has prepared; by default, a private table."""
@@ -31,11 +33,11 @@ class NodeCounts:
         self._start = row * _COLUMNS
 
     def add(self, column: int, amount: int) -> None:
-        """Changes this process's counter."""
+        """Adds `amount` to one counter in this process's row of the node's shared table."""
         self._cells[self._start + column] += amount
 
     def total(self, column: int) -> int:
-        """Returns the sum for all processes."""
+        """Returns the sum of one counter over all processes of the node."""
         return sum(self._cells[column::_COLUMNS])
 
     def clear(self, row: int) -> None:

@@ -62,8 +62,8 @@ class Phases:
         return perf_counter() - self.started
 
     def seconds(self) -> dict[str, float]:
-        """Returns the time in each phase until now, in the order of first entry, with `OTHER`
-        last.
+        """Returns the request's seconds so far in each phase, in the order in which they began, and
+        last the time outside any phase.
         """
         seconds = dict(self.spent)
         seconds[self.current] = seconds.get(self.current, 0.0) + perf_counter() - self._since
@@ -71,12 +71,14 @@ class Phases:
         return seconds
 
     def enter(self, name: str, now: float) -> None:
-        """Opens a phase, which interrupts the current one."""
+        """Starts timing a phase of the request, such as `verify`, and pauses the current one."""
         self._open.append(name)
         self._turn(now)
 
     def leave(self, name: str, now: float) -> None:
-        """Closes a phase. Tasks of one request may do so in any order."""
+        """Stops timing a phase of the request, such as `verify`. Tasks of one request may do so in
+        any order.
+        """
         if self.current == name:
             self._open.pop()
             self._turn(now)

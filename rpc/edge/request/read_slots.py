@@ -1,4 +1,6 @@
-"""Limits concurrent downloads and anonymous pages. A download holds its slot until it is read."""
+"""Limits concurrent downloads, and the web pages served to anonymous visitors. A download holds its
+slot until it is read.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ class _Limit(NamedTuple):
 
 
 class ReadSlots:
-    """A node's slots for each `ReadKind`, with separate ones for anonymous callers.
+    """Limits a node's concurrent downloads and web pages, with separate slots for anonymous
+    callers.
 
     Anonymous callers never make a signed-in user wait. They take turns by client address. For
     downloads, an equally large reserve serves further addresses, with one slot for each address.

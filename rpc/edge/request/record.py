@@ -67,7 +67,9 @@ class Refs(list[dict[str, Any]]):
     def add(
         self, name: bytes, old: bytes | None, new: bytes | None, *, refused: bool = False
     ) -> None:
-        """Adds a ref. The ids are as in the log: empty where the ref is absent."""
+        """Adds one ref's change to a request's log line. The ids are as in the log: empty where the
+        ref is absent.
+        """
         text = name[:_TEXT_CHARACTERS_MAX].decode("utf-8", "backslashreplace")
         ref: dict[str, Any] = {
             "name": text,
@@ -205,7 +207,9 @@ class Change(Work):
         self.refs_count, self.refs_refused = len(changes), len(refused)
 
     def decided(self, changes: Sequence[RefChange], refused: Mapping[int, str]) -> None:
-        """Records the reasons for the refused refs, by position."""
+        """Records a write's ref changes for its log line, with the reasons for those refused, by
+        position in `changes`.
+        """
         self.asked(changes, refused)
         self._settle_by_refs()
         self.why = "; ".join(sorted(set(refused.values()))[:_REASONS_MAX])[:_WHY_CHARACTERS_MAX]
@@ -265,7 +269,7 @@ class Change(Work):
         self._held += 1
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        """Holds the line until `task` ends, even if the client does not wait for it."""
+        """Delays the request's log line until `task` ends, even if the client has left."""
         self.hold()
         task.add_done_callback(self._followed)
 
@@ -279,7 +283,9 @@ class Change(Work):
         self.end()
 
     def end(self) -> None:
-        """Releases one hold on the log line. The last release writes the log line."""
+        """Ends the request or one `hold` on its log line, and writes the line once nothing else
+        delays it.
+        """
         self._held -= 1
         if self._held or self._is_ended:
             return
@@ -297,7 +303,9 @@ class Change(Work):
 
     @property
     def has_line(self) -> bool:
-        """Whether this outcome is logged here; `rpc/edge/access/refused_logins.py` logs logins."""
+        """Whether the request gets a log line of its own: a batched call, a successful read and a
+        refused login do not. `rpc/edge/access/refused_logins.py` logs logins.
+        """
         if self.has_parts or self.reason == Unauthenticated.reason:
             return False
         return not (self.is_read and self.outcome in ("applied", "unchanged"))

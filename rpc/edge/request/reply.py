@@ -93,7 +93,7 @@ class FilePart(NamedTuple):
 
 
 def too_short() -> Unavailable:
-    """Returns the error for a file that ends before its part does."""
+    """Returns the error for a file that ends before the byte range that is being sent."""
     return Unavailable("a file is shorter than it was", next_step="try again")
 
 
@@ -111,11 +111,14 @@ class FileReply(abc.ABC):
     @property
     @abc.abstractmethod
     def takes_files(self) -> bool:
-        """Whether `write_file` may be used for this answer. Ask after `announce`."""
+        """Whether this response can be sent straight from files, with `write_file`. Ask after
+        `announce`.
+        """
 
     @abc.abstractmethod
     async def write_file(self, part: FilePart, header: bytes, payload_bytes: int) -> None:
-        """Sends a part that is in the page cache, with `header` before each `payload_bytes`.
+        """Sends a file range that is in the page cache, with `header` before every `payload_bytes`
+        bytes, as side-band framing needs.
 
         Raises: ConnectionError, Unavailable.
         """

@@ -31,19 +31,25 @@ def chained(digest: bytes, *pieces: bytes) -> bytes:
 
 
 def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
-    """Combines a request's three partial digests into one; just `exact` if all are equal."""
+    """Combines the hashes of a request's exact messages, first message and whole content into its
+    stored digest; just `exact` if all are equal.
+    """
     if exact == head == whole:
         return exact
     return exact[:EXACT_DIGEST_BYTES] + head[:_PART_BYTES] + whole[:_PART_BYTES]
 
 
 def long_form(digest: bytes) -> bytes:
-    """Expands a short digest into all three of its parts; returns a long one unchanged."""
+    """Expands a request's content hash from its short form into the form with three parts; returns
+    that form unchanged.
+    """
     return digest + 2 * digest[:_PART_BYTES] if len(digest) == EXACT_DIGEST_BYTES else digest
 
 
 def is_same_request(stored: bytes, asked: bytes) -> bool:
-    """Returns whether two digests are of the same request, as far as its messages were received."""
+    """Returns whether two content hashes belong to the same request, comparing only as much of a
+    streamed request as was received.
+    """
     if stored[:EXACT_DIGEST_BYTES] == asked[:EXACT_DIGEST_BYTES]:
         return True
     first, second = (long_form(digest)[EXACT_DIGEST_BYTES:] for digest in (stored, asked))

@@ -39,7 +39,9 @@ class Resource(NamedTuple):
 
     @property
     def scopes(self) -> tuple[str, ...]:
-        """The scopes that contain this resource, the narrowest first."""
+        """The scopes whose grants and rules apply here: the repository's id, if any, and then the
+        enclosing folders, the narrowest first.
+        """
         above = _folders(self.path)
         return (self.repository_id, *above) if self.repository_id else above
 
@@ -98,7 +100,8 @@ class Proof(NamedTuple):
 
 
 class Revalidator(Protocol):
-    """The interface that revalidates a caller that has no `Proof`.
+    """The interface that rechecks, during a request, a caller whose credential the cluster cannot
+    verify itself, such as a guest.
 
     Such a caller was accepted by a login callback, or is a callback that reads a preview. The
     methods raise the same errors as those of `Logins`.

@@ -39,8 +39,8 @@ class NotAcceptingWork(Unavailable):
 
 
 def line_hooks(metrics: EdgeMetrics, queue: str) -> LineHooks:
-    """Returns the callbacks by which a queue detects clients that left, and counts reorderings.
-    `queue` is its label in the metrics.
+    """Returns the functions with which a fair queue detects clients that left, and counts requests
+    served out of order. `queue` is its label in the metrics.
     """
     return LineHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
 
@@ -104,8 +104,8 @@ class OwnSlots[T]:
 
 
 def walk_slots(workers: int, metrics: EdgeMetrics) -> OwnSlots[Slots]:
-    """Returns the per-caller limit on concurrent history walks for rules, which is one per
-    worker.
+    """Returns per-caller semaphores that limit concurrent history walks for rule checks to the
+    number of workers.
     """
     hooks = line_hooks(metrics, "rules")
     return OwnSlots(lambda: Slots(workers, hooks))
@@ -237,6 +237,7 @@ class PushSlots(RequestSlots):
 
     @drained.setter
     def drained(self, is_drained: bool) -> None:
+        """Sets whether this node is drained, and so refuses new pushes."""
         self._drained_at = min(self._drained_at, time.perf_counter()) if is_drained else math.inf
 
     def _outlasts_drain(self, ctx: RequestContext | None) -> bool:

@@ -21,7 +21,9 @@ class Tasks:
         self._running: set[asyncio.Task[Any]] = set()
 
     async def finish[T](self, work: Coroutine[Any, Any, T], name: str) -> T:
-        """Spawns work and awaits it. If the client leaves, the record waits for the work."""
+        """Runs `work` in a task that continues if the client disconnects, and returns its result.
+        The request's log line waits for the task.
+        """
         return await shielded(self.begin(work, name))
 
     def begin[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
@@ -40,7 +42,9 @@ class Tasks:
         return task
 
     async def drain(self, timeout_s: float) -> int:
-        """Waits for spawned work. Returns how many are still running after `timeout_s`."""
+        """Waits for the tasks that must finish before the node stops. Returns how many are still
+        running after `timeout_s`.
+        """
         if self._running:
             await asyncio.wait(set(self._running), timeout=timeout_s)
         return len(self._running)

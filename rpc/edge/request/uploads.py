@@ -107,8 +107,9 @@ class Incoming:
         return piece
 
     async def wait(self) -> None:
-        """Waits without a limit for the next piece or the end. Use it only where the wait blocks no
-        other request."""
+        """Waits without a timeout until more of the request body arrives, or it ends. Use it only
+        where the wait blocks no other request.
+        """
         if not self._pushed_back:
             with Phase("client"):
                 piece = await anext(self._chunks, b"")
@@ -176,7 +177,7 @@ class Incoming:
             counts.add(BODY_BYTES, -total)
 
     async def drain(self, bytes_max: int, timeout_s: float = _DRAIN_TIMEOUT_S) -> bool:
-        """Throws the rest away, so that the client gets to read the answer.
+        """Discards the rest of the request body, so that the client gets to read the response.
 
         Returns:
             False when the rest is too long, too slow or unreadable: close the connection.

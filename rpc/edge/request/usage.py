@@ -94,7 +94,9 @@ def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Used]:
 
 
 def busiest(sums: Mapping[str, Used], count: int) -> dict[str, Used]:
-    """Returns the sums of the names that are among the top `count` by any measure."""
+    """Returns the usage of the repositories or users that are among the top `count` by requests,
+    CPU time or traffic.
+    """
     kept: dict[str, Used] = {}
     for measure in _MEASURES:
         values = dict(zip(sums, map(measure, sums.values()), strict=True))
