@@ -54,13 +54,15 @@ class Claim(Protocol):
         """Raises Unavailable if all fetch slots are taken and their queue is full."""
 
     async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
-        """Builds the pack, or waits for an identical build that is already running."""
+        """Builds the pack for a fetch, or waits for an identical build that is already running."""
 
     async def narrow(self) -> None:
-        """Switches to a cache entry shared only by requests with the same `view_digest`."""
+        """Moves a fetch to an entry of the pack cache that it shares only with fetches that see the
+        same refs and stored packs (`view_digest`).
+        """
 
     async def drop(self) -> None:
-        """Evicts the pack from the cache, because it could not be sent."""
+        """Removes a fetch's pack from the cache of built packs, because it could not be sent."""
 
 
 class Builds(Protocol):
@@ -77,7 +79,8 @@ class Builds(Protocol):
     def claim(
         self, key: bytes, seen: bytes, packs: Sequence[bytes]
     ) -> contextlib.AbstractAsyncContextManager[Claim]:
-        """Looks up and pins the cache entry for `key`.
+        """Looks up a fetch's entry in the cache of built packs, and pins it against LRU eviction
+        while it is in use.
 
         `seen` is the request's `view_digest`, and `packs` has the digests of its stored packs. A
         cached pack that does not fit them is not returned.
@@ -86,7 +89,9 @@ class Builds(Protocol):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class EdgeBuilds:
-    """Implements `Builds` in the edge process, which owns the workers and the pack cache."""
+    """Runs the worker jobs of fetches and caches their packs, in the edge process, which owns the
+    workers and that cache.
+    """
 
     cache: FetchCache
     disk: DiskReserve
@@ -99,6 +104,7 @@ class EdgeBuilds:
     async def run[T](
         self, job: Job[T], repository: PackSetDescription, notify: Notify | None = None
     ) -> T:
+        """Runs a fetch's job in a worker process, after waiting for a free fetch slot."""
         # Only requests that need a worker take a slot: a hundred clients may wait for one build.
         async with self.slots.take():
             return await self.workers.run(job, repository, self.limits.worker_timeout_s, notify)
@@ -106,12 +112,16 @@ class EdgeBuilds:
     async def negotiate(
         self, key: bytes, job: Negotiate, repository: PackSetDescription
     ) -> Negotiation:
+        """Finds the commits that a fetching client and the repository share, in a worker."""
         return await self.run(job, repository)
 
     @contextlib.asynccontextmanager
     async def claim(
         self, key: bytes, seen: bytes, packs: Sequence[bytes]
     ) -> AsyncIterator[EdgeClaim]:
+        """Looks up a fetch's entry in the cache of built packs, and pins it against LRU eviction
+        while it is in use.
+        """
         answer = self.cache.get(key)
         if answer is not None and not answer.fits(seen, packs) and self.cache.drop_idle({key}):
             key += seen  # others still get it
@@ -120,7 +130,9 @@ class EdgeBuilds:
 
 
 class EdgeClaim:
-    """Implements `Claim` in the edge process, which owns the pack cache."""
+    """A fetch's pin on one entry of the cache of built packs, in the edge process, which owns that
+    cache.
+    """
 
     def __init__(
         self, builds: EdgeBuilds, key: bytes, seen: bytes, held: contextlib.ExitStack
@@ -133,13 +145,19 @@ class EdgeClaim:
 
     @property
     def needs_job(self) -> bool:
-        """Whether the pack is neither cached nor being built."""
+        """Whether the pack for this fetch is neither cached nor being built, so that a worker must
+        build it.
+        """
         return not (self._cache.get(self._key) or self._cache.is_building(self._key))
 
     async def check_capacity(self) -> None:
+        """Raises Unavailable if all fetch slots are taken and their queue is full."""
         self._builds.slots.check_capacity()
 
     async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
+        """Builds and caches the pack for a fetch, or waits for an identical build that is already
+        running.
+        """
         builds, disk, loads = self._builds, self._builds.disk, self._builds.loads
 
         async def build(out: Path, notify_all: Notify) -> BuiltPack:
@@ -161,8 +179,12 @@ class EdgeClaim:
         return self.answer
 
     async def narrow(self) -> None:
+        """Moves a fetch to an entry of the pack cache that it shares only with fetches that see the
+        same refs and stored packs (`view_digest`).
+        """
         self._key += self._seen
         self._held.enter_context(self._cache.using(self._key))
 
     async def drop(self) -> None:
+        """Removes a fetch's pack from the cache of built packs, because it could not be sent."""
         self._cache.drop(self._key)

@@ -56,6 +56,7 @@ class CachedRepository(ServedRepository):
         self._format_may_be_outdated = False
 
     async def advertise(self, version: int, preamble: bytes) -> bytes:
+        """Returns `preamble` and the forge's refs, or in protocol 2 only the capabilities."""
         self.view = self._cache.stand_in or await self._open_for_advertisement(version)
         if version == 2:
             self.view = await self._cache.in_forge_format(self.view)
@@ -65,6 +66,9 @@ class CachedRepository(ServedRepository):
         return preamble + await self._parts.reads.states.in_thread(encode)
 
     async def open(self) -> None:
+        """Finds the repository that caches the forge's objects, or uses an empty placeholder if the
+        cache was too full to create it.
+        """
         # No later step gets a read index, so one that the capabilities skipped is due here.
         local = None
         if not owes_read_index():
@@ -78,6 +82,7 @@ class CachedRepository(ServedRepository):
         self.view = local or await self._open_current_or_old()
 
     async def read_command(self, version: int, incoming: Incoming) -> Command:
+        """Reads and parses an upload-pack request, in the object format of the upstream forge."""
         if self._format_may_be_outdated:
             self.view = await self._open_current_or_old()
         self.view = await self._cache.in_forge_format(self.view)
@@ -90,24 +95,33 @@ class CachedRepository(ServedRepository):
         return await self._open_following_rename(self._parts.stale_reads.open, path_of(self._path))
 
     async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
+        """Returns the answer to `ls-refs` from the upstream forge's refs, in pieces."""
         refs = await self._forge_refs(request.prefixes)
         with Phase("refs"):
             return await self._parts.reads.states.in_thread(lambda: ls_refs(request, refs))
 
     async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
+        """Downloads the missing objects of an `object-info` request from the forge, and returns the
+        repository view to answer from.
+        """
         view, _ = await self._cache.prepare(FetchRequest(2, request.oids))
         return view
 
     async def bundle_uri(self) -> str | None:
+        """Returns None, because a cache of a forge offers no bundle to begin a clone."""
         return None
 
     async def resolve_wanted_refs(self, request: FetchRequest) -> FetchRequest:
+        """Returns the request with its `want-ref` names resolved to the forge's object ids."""
         if not request.want_refs:
             return request
         refs = await self._forge_refs(request.want_refs)
         return resolve_wanted_refs(request, refs.resolve)
 
     async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
+        """Answers a fetch from the cache, downloading missing objects from the forge, and returns
+        the repository view that it used.
+        """
         notice = self._client.notice
         handler = _CacheFetchHandler(self._parts, self._cache, self.view, request, reply, notice)
         return await handler.run(None)

@@ -24,7 +24,9 @@ _LARGE_BODY_BYTES = 1024 * 1024
 
 @dataclasses.dataclass(slots=True)
 class Command:
-    """A parsed upload-pack request, and its place in the cache of small replies."""
+    """A parsed upload-pack request, with its key in the cache of small responses and any response
+    cached there.
+    """
 
     request: V2Request
     reply_key: tuple[int, int, bytes] | None  # its key in `SmallReplies`, after the view's digest
@@ -39,7 +41,9 @@ class Command:
 async def read_command(
     parts: FetchParts, view: RepositoryView, version: int, incoming: Incoming, *, may_share: bool
 ) -> Command:
-    """Reads a request's body. Parses it unless a shared reply to the same bytes is cached."""
+    """Reads an upload-pack request's body, and parses it unless a response to the same bytes is
+    cached.
+    """
     body = await incoming.read_all(
         parts.limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
     )

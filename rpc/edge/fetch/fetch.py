@@ -65,7 +65,8 @@ class Fetches(FetchParts):
         return Advertisement(body, repository.view)
 
     async def send_capabilities(self, path: str, capabilities: bytes, reply: Reply) -> None:
-        """Sends the advertisement of protocol 2, and keeps it open during a mirror's first run.
+        """Sends the capabilities of protocol 2, with keepalives while a new mirror makes its first
+        download.
 
         Otherwise `ls-refs` would wait for that run, and its answer has no room for a keepalive.
 

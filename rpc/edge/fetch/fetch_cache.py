@@ -70,13 +70,17 @@ class CachedPack:
 
 @dataclass
 class Answer(CachedPack):
-    """A cached pack to send: the file ranges in `parts`, then the checksum in `trailer`."""
+    """A cached pack for a fetch, which is sent as a list of file ranges and then its trailing
+    checksum.
+    """
 
     warm_until_s: float = 0.0  # so long `read_ahead` takes all parts to be in the page cache
     _trailer: asyncio.Future[bytes] | None = field(default=None, repr=False)
 
     def fits(self, view: bytes, packs: Iterable[bytes]) -> bool:
-        """Returns whether a request with this `view_digest` and these stored packs may get it."""
+        """Returns whether this cached pack is valid for a fetch, given the hash of the refs that it
+        sees (`view_digest`) and the repository's stored packs.
+        """
         return self.only_for in (None, view) and (not self.packs or self.packs.issubset(packs))
 
     @contextlib.contextmanager
@@ -109,7 +113,9 @@ class Answer(CachedPack):
             log_failure(self._trailer, "hash pack")
 
     async def trailer(self) -> bytes:
-        """Returns the pack's checksum; empty if the parts have it. Call `start_trailer` first."""
+        """Returns the checksum to send at the pack's end; empty if the pack's files already contain
+        it. Call `start_trailer` first.
+        """
         if self.is_sealed:
             return b""
         assert self._trailer is not None
@@ -154,11 +160,15 @@ class FetchCache:
 
     @property
     def bytes_held(self) -> int:
-        """The disk space of the cached packs' own files."""
+        """The disk space of the files that were written for cached packs, without the stored packs
+        that they reuse.
+        """
         return self._bytes
 
     def paths(self) -> set[Path]:
-        """Returns the paths of the cached packs' own files."""
+        """Returns the files that were written for cached packs, without the stored packs that they
+        reuse.
+        """
         return {answer.file for answer in self._answers.values() if answer.file_bytes}
 
     def get(self, key: bytes) -> Answer | None:

@@ -42,7 +42,9 @@ def view_digest(view: RepositoryView) -> bytes:
 
 
 def has_digest(view: RepositoryView) -> bool:
-    """Returns whether the view's `view_digest` is cached, so that getting it needs no I/O."""
+    """Returns whether the hash of a view's refs and packs (`view_digest`) is cached, so that
+    getting it needs no I/O.
+    """
     return view.has_encoded(_DIGEST)
 
 
@@ -53,21 +55,25 @@ def is_cheap(view: RepositoryView, request: FetchRequest) -> bool:
 
 
 def weighted_lines(request: FetchRequest) -> int:
-    """Estimates a request's cost in lines: an object id counts 1, and a ref name 100."""
+    """Estimates the CPU cost of a fetch request: each object id in it counts 1, and each ref name
+    100.
+    """
     ids = len(request.wants) + len(request.haves) + len(request.client_shallow)
     return ids + _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
 
 
 def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:
-    """Returns a negotiation's cache key. `view` is a `view_digest`, and `former` has the former
-    tips that this caller may want."""
+    """Returns the cache key for the result of a fetch's negotiation. `view` is a `view_digest`, and
+    `former` has the former tips that this caller may want.
+    """
     ignored = _FORM + _UNREAD_BY_WORKERS
     fields = {name: value for name, value in vars(request).items() if name not in ignored}
     return _digest([b"negotiation", view, encode(fields), *former])
 
 
 def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
-    """Hashes the repository's part of a pack's cache key: its id and, with include-tag, its tags.
+    """Hashes what a built pack's cache key needs from the repository: its id and, with
+    `include-tag`, its tags.
 
     The digest also changes when a scrub has replaced a damaged pack, whose bytes an answer may have
     copied.
@@ -81,7 +87,9 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
 
 
 def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Returns a pack's cache key, from a `source_digest`. Only the common haves count."""
+    """Returns the cache key of the pack for a fetch, from the request, its negotiation and the
+    repository's hash `source` (`source_digest`). Only the common haves count.
+    """
     form = [*form_for(request, negotiation), request.include_tag, request.filter]
     return _digest(
         [

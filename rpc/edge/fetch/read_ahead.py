@@ -24,7 +24,7 @@ _threads = ThreadPoolExecutor(32, "read-ahead")
 async def read_ahead(
     answer: Answer, parts: Iterable[FilePart], piece_bytes: int
 ) -> AsyncIterator[FilePart]:
-    """Yields the parts in pieces, after a thread has loaded each into the page cache."""
+    """Yields a pack's file ranges in pieces, after a thread has loaded each into the page cache."""
     loop, windows = asyncio.get_running_loop(), _windows(parts, piece_bytes)
     window = next(windows, [])
     if time.monotonic() > answer.warm_until_s:

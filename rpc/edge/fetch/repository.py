@@ -31,7 +31,9 @@ from quorepo.storage.moments import path_of
 
 @dataclasses.dataclass(slots=True)
 class ClientOptions:
-    """What a request's transport (HTTP, SSH or gRPC) allows, and what its client is to be shown."""
+    """The options of one fetch request: whether it accepts stale refs or bundle URLs, and the
+    warnings to show its client.
+    """
 
     may_be_old: bool  # the client is served without a majority, too (`StaleReads`)
     notify: Notify | None  # writes to the client's terminal; without it, warnings go in the reply
@@ -61,11 +63,14 @@ class ServedRepository(abc.ABC):
 
     @abc.abstractmethod
     async def open(self) -> None:
-        """Finds the repository. HTTP reports the errors of this step as a status."""
+        """Looks up the repository that a fetch request names, before its body is read. HTTP reports
+        the errors of this step as a status.
+        """
 
     @abc.abstractmethod
     async def read_command(self, version: int, incoming: Incoming) -> Command:
-        """Parses the request's body, and makes `view` as current as that command requires.
+        """Parses an upload-pack request, and brings the repository's view as up to date as that
+        command requires.
 
         From this step on, errors are reported in git's protocol, where git shows their text.
         """
@@ -76,7 +81,9 @@ class ServedRepository(abc.ABC):
 
     @abc.abstractmethod
     async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
-        """Returns the view whose tips decide which objects `object-info` may describe."""
+        """Returns the repository view whose refs decide which objects git's `object-info` may
+        describe.
+        """
 
     @abc.abstractmethod
     async def bundle_uri(self) -> str | None:
@@ -140,7 +147,9 @@ class ServedRepository(abc.ABC):
 
 
 def owes_read_index() -> bool:
-    """Notes a command; returns whether it must get the read index that the capabilities skipped."""
+    """Records a git command on the current connection, and returns whether it must get the read
+    index that the capability advertisement skipped.
+    """
     ctx = current_request()
     if ctx is None or (conversation := ctx.conversation) is None:
         return False

@@ -34,7 +34,9 @@ from quorepo.storage.names import AT
 
 
 class StoredRepository(ServedRepository):
-    """One request's access to a repository that is not a cache. See `ServedRepository`."""
+    """One fetch request's access to an ordinary repository or a mirror, whose refs the cluster
+    stores. See `ServedRepository`.
+    """
 
     asks_for_credential = False
 
@@ -45,6 +47,7 @@ class StoredRepository(ServedRepository):
         self._format_may_be_outdated = False
 
     async def advertise(self, version: int, preamble: bytes) -> bytes:
+        """Returns `preamble` and the repository's refs, or in protocol 2 only the capabilities."""
         reads = self._parts.reads
         need: Need = "repository" if version == 2 else "refs"
         await reads.sources.refresh(self._path, need, self._client.notify)
@@ -61,6 +64,9 @@ class StoredRepository(ServedRepository):
         )
 
     async def open(self) -> None:
+        """Finds the requested repository in this node's state, and waits for a read index only if
+        it is not there.
+        """
         self._owes_read_index = owes_read_index()
         local = await self._parts.reads.find(path_of(self._path), consistency="local")
         # This node may lag behind the first push, which decides the object format.
@@ -68,6 +74,9 @@ class StoredRepository(ServedRepository):
         self.view = local or await self._open_current(path_of(self._path))
 
     async def read_command(self, version: int, incoming: Incoming) -> Command:
+        """Reads and parses an upload-pack request, and brings the repository's view as up to date
+        as that command requires.
+        """
         if self._format_may_be_outdated:
             self.view = await self._open_current(path_of(self._path))
         if AT in self._path:
@@ -107,23 +116,30 @@ class StoredRepository(ServedRepository):
             self._warning = self._parts.stale_reads.warning()
 
     async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
+        """Returns the answer to `ls-refs` from the repository's visible refs, in pieces."""
         reads, view = self._parts.reads, self.view
         with Phase("refs"):
             answer = await reads.states.in_thread(lambda: ls_refs(request, view.git_view()))
         return reads.sources.corrected(view.address, answer)
 
     async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
+        """Returns the repository view whose refs decide which objects git's `object-info` may
+        describe.
+        """
         return self.view
 
     async def bundle_uri(self) -> str | None:
+        """Returns the URL of a Git bundle that can begin a clone; None if this client gets none."""
         if not self._client.has_url or AT in self._path:  # a bundle's URL names no moment
             return None
         return await self._parts.bundles.uri(self.view)
 
     async def resolve_wanted_refs(self, request: FetchRequest) -> FetchRequest:
+        """Returns the request with its `want-ref` names resolved to object ids."""
         return resolve_wanted_refs(request, self.view.resolve)
 
     async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
+        """Negotiates a fetch and sends its pack, and returns the repository view that it used."""
         shown = self._warning + self._client.notice
         handler = FetchHandler(
             self._parts, self._open_current, self.view, request, reply, command.reply_key, shown
