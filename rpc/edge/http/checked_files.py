@@ -87,7 +87,7 @@ class RawObject:
 
     @property
     def layout(self) -> GroupLayout:
-        """The paths of the storage group's files."""
+        """The paths of the storage group's files on this node, among which is the object's pack."""
         return self.view.layout
 
     def new_hash(self) -> Hash:

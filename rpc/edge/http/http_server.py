@@ -332,8 +332,11 @@ async def start_server(
 
 
 async def stop_listening(git_server: web.AppRunner) -> None:
-    """Closes the listeners and the idle connections. A git that is between two requests connects
-    again. Running requests continue; `cleanup()` would drop the rest of their bodies."""
+    """Closes the git HTTP server's listening sockets and idle connections.
+
+    A git that is between two requests connects again. Running requests continue; `cleanup()` would
+    drop the rest of their bodies.
+    """
     for site in list(git_server.sites):
         await site.stop()
     assert git_server.server is not None

@@ -100,7 +100,8 @@ class LfsEndpoint:
     async def admitted(
         self, request: web.Request, operation: Operation, action: str, *, is_change: bool = False
     ) -> AsyncIterator[tuple[str, Identity]]:
-        """Authenticates and authorizes the caller, and yields path and caller inside a context.
+        """Authenticates and authorizes an LFS request, runs the block as an audited request, and
+        yields the repository's path and the caller.
 
         An upload needs the right to write, a download the right to read. A download at a former
         path gets the present one.

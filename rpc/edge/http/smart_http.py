@@ -475,7 +475,9 @@ class HttpReply(FileReply):
                 await self._response.write(self._gzip.flush(zlib.Z_SYNC_FLUSH) + _EMPTY_BLOCK)
 
     async def refuse(self, error: QuorepoError, preamble: bytes) -> None:
-        """Sends an error in git's protocol after keepalives, and closes the connection."""
+        """Sends an error in git's protocol, for a response that keepalives have already begun, and
+        closes the connection.
+        """
         await self.write(preamble + refusal(str(error)))
         await (await self.finish()).write_eof()
         self.request.protocol.force_close()
