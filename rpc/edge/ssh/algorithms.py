@@ -28,7 +28,9 @@ class Algorithms(NamedTuple):
 
 
 def offered_algorithms(section: SshSection, tls: TlsSection) -> Algorithms:
-    """Returns the configured lists, and the cluster's defaults for the rest. Raises ConfigError."""
+    """Returns the SSH algorithms to offer: the configured lists, and the cluster's defaults for the
+    rest. Raises ConfigError.
+    """
     check_algorithms(section)
     # ChaCha20 is slow in asyncssh. AES-CTR must stay, because JSch has no AES-GCM.
     omitted = ("chacha20", "sha1") if _has_fast_defaults(tls) else ()

@@ -1,4 +1,5 @@
-"""Decides whether a cluster has the SSH defaults of 0.9.0 and later, or those of earlier releases.
+"""Decides whether a cluster has the default SSH host keys and algorithms of quorepo 0.9.0 and
+later, or those of earlier releases.
 
 The defaults are fixed when the CA is created: a client may prefer a new type of key to the one that
 it knows, or depend on an old algorithm. A newer CA has a mark. The line in its key's file gets lost
@@ -31,7 +32,8 @@ _UNUSABLE = (ConfigError, OSError, ValueError, UnsupportedAlgorithm)  # the load
 
 
 def is_marked(tls: TlsSection) -> bool:
-    """Returns whether the cluster's CA is marked for the SSH defaults of 0.9.0 and later.
+    """Returns whether the cluster's CA has the marker that selects the default SSH host keys and
+    algorithms of quorepo 0.9.0 and later.
 
     Returns False on a node without the CA's key. Raises OSError or UndecodableText.
     """
@@ -39,7 +41,9 @@ def is_marked(tls: TlsSection) -> bool:
 
 
 def record_mark(tls: TlsSection) -> None:
-    """Saves the CA's SSH-defaults mark in a separate file, if only the CA's key file has it."""
+    """Copies the marker that selects the newer default SSH host keys and algorithms to a separate
+    file, if only the CA's key file has it.
+    """
     with contextlib.suppress(*_UNUSABLE):
         if _is_in_key_file(tls) and not _is_recorded(tls):
             note = _note(_authority(tls))
@@ -50,7 +54,9 @@ def record_mark(tls: TlsSection) -> None:
 
 
 def lost_mark_warning(config: NodeConfig) -> str:
-    """Returns a warning if SSH is on and the CA's key file has lost its SSH-defaults mark."""
+    """Returns a warning if SSH is on and the CA's key file has lost the line that selects the newer
+    default host keys and algorithms.
+    """
     tls = config.cluster.tls
     if not (config.listen.ssh and _is_recorded(tls)) or _is_in_key_file(tls):
         return ""

@@ -149,7 +149,8 @@ class LfsCommand:
 
     @contextlib.asynccontextmanager
     async def audited_read(self, action: str) -> AsyncIterator[str]:
-        """Like `request_context`, for a request that changes nothing.
+        """Revalidates the caller, audits the block as one read-only LFS request, and yields the
+        repository path to serve.
 
         In an upload session, only a refusal is recorded.
         """

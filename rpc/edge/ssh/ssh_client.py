@@ -133,7 +133,8 @@ class Client:
             await self._incoming.wait()
 
     async def push(self, commands: bytes) -> Incoming:
-        """Returns the stream of the push with these commands, once its pack begins to arrive.
+        """Returns a push's request body, starting with the ref update `commands` already read, once
+        its pack begins to arrive.
 
         So a client holds no slot while it counts and compresses objects.
         """
