@@ -66,7 +66,9 @@ _NOTE_READ_MS, _NOTE_ERROR_MS = 3_600_000, 600_000
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Caches:
-    """Opens the repositories of caches, for readers and for the runner of mirrors."""
+    """Opens, syncs and cleans up the repositories that cache a forge, for clients and for scheduled
+    runs.
+    """
 
     fills: CacheFills
     folders: FolderRepositories
@@ -150,7 +152,9 @@ class CacheRead:
         self.stand_in: RepositoryView | None = None
 
     async def use_stand_in(self) -> None:
-        """Sets `stand_in` to an empty view, because a full cache cannot create the repository."""
+        """Makes this request use an empty placeholder repository, because a full cache cannot
+        create the real one.
+        """
         with self._unless_down():
             kind = (await self._session.check(user_of(user_served()))).object_format
         reads, row = self._caches.reads, RepositoryRow("none", 1, 0, kind, b"", 0, b"", 0, None)

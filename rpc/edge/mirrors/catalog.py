@@ -40,11 +40,15 @@ class MirrorCatalog:
         self._change_number: int | None = None
 
     def reset(self) -> None:
-        """Makes the next `update` read all mirrors."""
+        """Makes the next `update` reload this node's whole list of mirrors, and not only the
+        changes.
+        """
         self._directory_index, self._change_number = 0, None
 
     async def update(self) -> None:
-        """Reads the mirrors that have changed. Raises Unavailable."""
+        """Reloads the mirrors that have changed into this node's in-memory list. Raises
+        Unavailable.
+        """
         number = self._states.change_number
         if number is None or number != self._change_number:
             await self._find_revised()
@@ -55,7 +59,8 @@ class MirrorCatalog:
             await self._read(scopes[start : start + _BATCH])
 
     async def review(self, running: Iterable[Key]) -> bool:
-        """Rechecks the owners' permissions for the running mirrors and the next batch of others.
+        """Rechecks that the owners of mirrors still have their permissions, for the `running`
+        mirrors and a batch of the others.
 
         Returns whether the number of suspended mirrors has changed, which makes it likely that
         others are affected too.

@@ -42,7 +42,9 @@ _RENEW_MS, _LEASE_MS = 30_000, 60_000
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Eviction:
-    """Records which repositories of caches are being read, and evicts others."""
+    """Deletes a full cache's least recently read repositories, and records reads to protect those
+    in use.
+    """
 
     folders: FolderRepositories
     sessions: ForgeSessions
@@ -54,7 +56,9 @@ class Eviction:
         self._renewals: SharedCalls[bool] = SharedCalls()
 
     async def hold(self, path: str) -> None:
-        """Protects a repository from eviction for a new read, or finishes an eviction under way."""
+        """Protects a cache's repository from deletion for space before a read, or finishes such a
+        deletion if it has begun.
+        """
         if (mirror := self.folders.mirror_at(path)) and mirror.evicts:
             await self.renew(mirror)
         if (mirror := self.folders.mirror_at(path)) and mirror.state.is_evicted:
@@ -62,7 +66,8 @@ class Eviction:
                 await self._finish(mirror, owner.user)
 
     async def renew(self, mirror: Mirror) -> None:
-        """Records a read in the mirror's state if that is due, which postpones its eviction.
+        """Updates the stored time of a cache repository's last read if it is old, which postpones
+        its deletion for space.
 
         A read must not fail because of this write.
         """
@@ -82,7 +87,8 @@ class Eviction:
                 log.info("read not recorded", extra=fields(path=mirror.path, error=str(error)))
 
     async def free(self, growing: Mirror, below: str, size_bytes: int) -> int | None:
-        """Makes space for the mirror `growing`, by evicting others in the folder `below`.
+        """Makes space for the cache repository `growing`, by deleting the least recently read
+        others in the folder `below`.
 
         It frees `size_bytes`, or one repository if that is 0, and returns None. If too little can
         be evicted, it evicts nothing, and returns the bytes that it could have freed.
@@ -113,7 +119,8 @@ class Eviction:
         return None
 
     async def is_at_source(self, mirror: Mirror) -> bool:
-        """Returns whether the source still has the repository, so that ours is not the last copy.
+        """Returns whether the upstream forge still has a cached repository, so that ours is not the
+        last copy.
 
         If not, it is recorded as read just now, so that the next eviction tries others first.
         """

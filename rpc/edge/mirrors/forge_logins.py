@@ -115,7 +115,9 @@ class ForgeCaller:
         return self._identity
 
     async def renewed(self, path: str = "") -> Identity:
-        """Returns the same as `now`, without asking the forge again."""
+        """Returns the identity of the client that the forge has accepted, without asking the forge
+        again.
+        """
         return self.now()
 
 

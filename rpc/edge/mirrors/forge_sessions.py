@@ -95,7 +95,9 @@ def unlisted(oids: set[bytes], listings: Iterable[Listing]) -> set[bytes]:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class ForgeSessions:
-    """Holds a node's `Session` for each forge repository and credential, and their threads."""
+    """Keeps the recent responses of forges in one `Session` per repository and credential, and has
+    the threads that send the requests.
+    """
 
     permits: Permits
     is_visible: Callable[[bytes], bool]
@@ -113,11 +115,15 @@ class ForgeSessions:
         self._connections: urllib3.PoolManager | None = None
 
     def of(self, mirror: Mirror) -> Session:
-        """Returns the session for the mirror's repository and credential, or creates it."""
+        """Returns the `Session` that holds the forge's recent responses for a mirror's repository
+        and credential, and creates it if needed.
+        """
         return self._sessions.get(_key(mirror)) or self.keep(Session(self, mirror))
 
     def keep(self, session: Session) -> Session:
-        """Puts a session into the cache again, which updates its size and its expiry."""
+        """Stores a `Session` of recent forge responses in memory again, which updates its counted
+        size and its expiry.
+        """
         self._sessions[_key(session.mirror)] = session
         return session
 
@@ -196,7 +202,9 @@ class Session:
 
     @property
     def cost(self) -> int:
-        """The session's size in the cache of sessions, roughly its number of refs and ids."""
+        """The weight of these cached forge responses against the memory limit, roughly their number
+        of refs and ids.
+        """
         refs = sum(each.cost for each in self._listings)
         return min(_SESSION_COST + refs + len(self._confirmed), _COST_MAX // 2)
 
@@ -210,7 +218,9 @@ class Session:
         return {key for key in keys if self._confirmed.get(key, since) > since}
 
     def last_confirmed(self, count: int) -> set[bytes]:
-        """Returns the objects among the last `count` ids that the forge has agreed to send."""
+        """Returns the git object ids among the last `count` objects and LFS files that the forge
+        has agreed to send.
+        """
         latest = itertools.islice(reversed(self._confirmed), count)
         return self.confirmed(key for key in latest if isinstance(key, bytes))
 

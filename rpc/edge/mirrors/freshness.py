@@ -109,7 +109,9 @@ class Freshness:
         return mirror is not None and mirror.state.is_partial
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """Fixes an `ls-refs` response whose stale values the mirrored folder must not serve."""
+        """Puts the upstream server's values into a mirror's `ls-refs` response for refs that it
+        failed to update, if it must not serve stale ones.
+        """
         mirror = self._with_skipped_refs(path)
         if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:
             return listing

@@ -35,12 +35,16 @@ class OwnRefs(enum.Enum):
 
     @classmethod
     def of(cls, kept: tuple[bytes, ...] | None) -> OwnRefs:
-        """Classifies `State.kept`, the stored list of such refs."""
+        """Classifies a pull mirror's stored list of refs with local commits (`State.kept`) as
+        unknown, empty or not empty.
+        """
         return cls.UNKNOWN if kept is None else cls.LISTED if kept else cls.NONE
 
 
 class Behind(msgspec.Struct, frozen=True):
-    """The source's values of the refs, including HEAD, that a folder's mirror failed to update."""
+    """The upstream server's values of the refs, including HEAD, that a mirrored folder's repository
+    failed to update.
+    """
 
     source_values: dict[bytes, bytes]  # empty for a ref that the source has deleted
 
@@ -135,7 +139,9 @@ class Mirror:
         )  # fmt: skip
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
-        """Returns the mirror with its folder's settings, if that still maps its path to its URL."""
+        """Returns a copy of the mirror with its mirrored folder's settings, unless that folder now
+        gives its path another upstream URL.
+        """
         folder = folder_of(self.path) if self.record.inherits else None
         if folder is None or folder.url_for(self.path) != self.record.url:
             return self
@@ -171,7 +177,9 @@ class Mirror:
         return self.record.folder is not None and self.record.folder.evict
 
     def is_unread(self, now_ms: int, share: float) -> bool:
-        """Returns whether the last read is older than `share` times the folder's expiry period."""
+        """Returns whether the mirror has gone unread for the fraction `share` of the time after
+        which its folder deletes unread repositories.
+        """
         expire_s = self.record.folder.expire_s if self.record.folder else 0
         return bool(expire_s) and 0 < self.state.read_ms < now_ms - share * expire_s * 1000
 
@@ -233,7 +241,8 @@ def inheriting_record(
     is_sealed: bool = False,
     refuses_as_orphan: bool = False,
 ) -> MirrorRecord:
-    """Returns the stored settings of a mirror that a folder creates and configures.
+    """Returns the settings to store for a mirror that a mirrored folder creates, and that inherits
+    the folder's configuration.
 
     They close all refs to pushes.
     """
@@ -247,7 +256,9 @@ def inheriting_record(
 
 
 def summarize_skipped(reasons: dict[bytes, str]) -> tuple[tuple[str, str], ...]:
-    """Returns the first skipped refs with truncated reasons, for `State.left_alone`."""
+    """Returns the first few refs that a mirror's run skipped, with truncated reasons, for its
+    stored status (`State.left_alone`).
+    """
     return tuple(
         (name.decode(errors="backslashreplace")[:TEXT_CHARACTERS_MAX], why[:TEXT_CHARACTERS_MAX])
         for name, why in sorted(reasons.items())[:_REFS_NAMED_MAX]

@@ -38,7 +38,8 @@ class RefusalBudget:
 
     @contextlib.asynccontextmanager
     async def login(self, share: str, credential: int, wait_s: float) -> AsyncIterator[None]:
-        """Wraps one login: waits for a slot, and counts a refusal against the rate limit.
+        """Wraps one login at a forge: waits for a slot, and counts a refusal against the rate
+        limit.
 
         `share` names the login's queue. `credential` is a hash, or 0 for a credential that many
         clients have in common. Raises Unavailable.

@@ -1,4 +1,6 @@
-"""Finds the refs that get a mirror's or cache's download refused, and schedules their retries."""
+"""Finds which refs cause a mirror's or cache's download to be refused, as by fsck or a size limit,
+and schedules their retries.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,8 @@ class Refusals:
         return known.reason if known and known.change == change else ""
 
     def batches(self, changes: Sequence[RefChange]) -> list[list[RefChange]]:
-        """Groups the ref updates that are due into downloads, and forgets all other refs.
+        """Groups a mirror's ref updates into downloads, without refused ones whose retry is not
+        due, and forgets the refusals of refs not in `changes`.
 
         Refs without a refusal come first, then refused refs that have moved, then the retries.
         """
@@ -85,7 +88,9 @@ class Refusals:
 
 
 class SearchBudget:
-    """Limits the refused downloads that one run may spend on bisecting for the refs at fault."""
+    """Limits the refused downloads that one run of a mirror may spend on bisecting for the refs
+    that cause the refusal.
+    """
 
     def __init__(self, refs: int) -> None:
         self._assured = 2 + refs.bit_length()  # enough to find one ref, however large it is

@@ -12,7 +12,9 @@ _NAMED_MAX = 3
 
 
 def describe(state: State, first: Collection[bytes] = ()) -> str:
-    """Returns a message about a few skipped refs, preferring those in `first`; empty if none."""
+    """Returns a message about a few refs that a mirror failed to update, preferring those in
+    `first`; empty if there are none.
+    """
     named = sorted(state.left_alone, key=lambda ref: ref[0].encode() not in first)[:_NAMED_MAX]
     parts = [f"{name} was not updated: {reason}" for name, reason in named]
     if more := state.left_alone_count - len(named):
@@ -21,7 +23,9 @@ def describe(state: State, first: Collection[bytes] = ()) -> str:
 
 
 def absent(state: State) -> set[bytes]:
-    """Returns the skipped refs that are known not to exist in the mirror at all."""
+    """Returns the refs that a mirror failed to update, and that are known not to exist in it at
+    all.
+    """
     if state.behind is None:
         return set()
 
@@ -31,7 +35,9 @@ def absent(state: State) -> set[bytes]:
 
 
 def named_by(state: State, revision: bytes) -> set[bytes]:
-    """Returns the skipped refs that a revision such as `main~1` may refer to."""
+    """Returns the refs that a mirror failed to update, and that a git revision such as `main~1` may
+    refer to.
+    """
     behind = state.behind.source_values if state.behind else ()
     return names_in(revision) & {*absent(state), *behind}
 

@@ -38,16 +38,19 @@ class PushSizes:
 
     @property
     def may_double(self) -> bool:
-        """Whether a pack twice as large as the last one would still be within the estimate."""
+        """Whether the remote would probably accept a pack twice as large as the last one pushed."""
         return 2 * self._last <= self._aim
 
     @property
     def may_search(self) -> bool:
-        """Whether few enough bytes were wasted to keep bisecting for refs that a hook refuses."""
+        """Whether a push mirror may keep bisecting for the refs that the remote's hook refuses,
+        given the bytes wasted on refused pushes.
+        """
         return self._wasted < max(_SEARCH_PACKS * self._largest, _SEARCH_BYTES_MIN)
 
     async def watch(self, size: int, push: Awaitable[list[str]]) -> list[str] | None:
-        """Awaits a push of `size` bytes, and lowers the estimate if it is refused as too large.
+        """Awaits a push of `size` bytes, and lowers the estimate of the remote's size limit if it
+        is refused as too large.
 
         Returns each ref's reason, or None if a smaller pack may pass. Raises as the push does.
         """
