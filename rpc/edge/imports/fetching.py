@@ -54,7 +54,9 @@ _ENVIRONMENT = (
 
 
 class Ask(Protocol):
-    """A function that sends requests to the child process, one at a time."""
+    """A function that sends requests, one at a time, to the child process that talks to another git
+    server.
+    """
 
     async def __call__[T](
         self, request: SourceRequest[T], on_progress: Callable[[int, int], None]
@@ -182,7 +184,8 @@ async def fetch_chosen(
     pack: Path = Path(os.devnull),
     on_progress: Callable[[int, int], None] = lambda _bytes, _objects: None,
 ) -> Fetched:
-    """Lists a source's refs with the prefixes `starts`, and fetches the refs `names`.
+    """Lists a remote repository's refs with the prefixes `starts`, and fetches the refs `names`
+    into the file `pack`.
 
     The file `pack` gets the objects that those refs need beyond the history of `haves`.
     """
@@ -220,7 +223,9 @@ class SpareProcesses:
         self._idle: deque[tuple[float, _Process]] = deque()  # since when; the oldest first
 
     def take(self) -> _Process | None:
-        """Takes the most recently used idle process, so that surplus ones expire; else None."""
+        """Takes the most recently used idle child process from the pool, so that surplus ones
+        expire; None if there is none.
+        """
         while self._idle:
             if (spare := self._idle.pop()[1]).process.returncode is None:
                 return spare
@@ -244,7 +249,8 @@ async def source_process(
     outcome: str = "",
     spares: SpareProcesses | None = None,
 ) -> AsyncIterator[Ask]:
-    """Yields a function that sends requests to a child process (`source.py`) for one source.
+    """Starts or reuses the child process (`source.py`) that talks to a remote repository, and
+    yields a function that sends it requests.
 
     The block may take `imports.timeout_s`. `outcome` is appended to the messages about the source's
     failures. Raises as `fetch`.
@@ -285,7 +291,9 @@ async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None
 
 
 def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
-    """Combines a source and the `[imports]` limits into the settings of a request to it."""
+    """Combines a remote repository's URL and credential with the `[imports]` limits into the
+    settings of a request to it.
+    """
     return Terms(
         url=source.url,
         authorization=source.authorization,
@@ -345,7 +353,9 @@ def no_progress(_received: int, _objects: int) -> None:
 
 
 def error_of(failure: FailureReport, outcome: str = "") -> QuorepoError:
-    """Converts a reported failure into an error whose message ends with `outcome`."""
+    """Converts the failure report of the child process that talks to another git server into an
+    error whose message ends with `outcome`.
+    """
     message = failure.message + outcome
     if failure.kind == "LimitExceeded":
         return LimitExceeded(message, limit=failure.limit)

@@ -212,14 +212,15 @@ class Imports:
             operation.task.add_done_callback(lambda _task: record.end())
 
     def node_of(self, name: str) -> str:
-        """Returns the node's name from an operation's name.
+        """Returns the node that runs an import, which is part of the import's operation name.
 
         Raises InvalidArgument: no such name.
         """
         return _parts(name)[0]
 
     async def get(self, name: str, identity: Identity, why: str = "") -> Operation:
-        """Returns an operation by name, from this node's memory or from its result in the log.
+        """Returns a background import by its operation name, from this node's memory or from its
+        result in the log.
 
         Args:
             why: for another node's operation, why that node did not answer; it goes into the
@@ -260,7 +261,9 @@ class Imports:
         return [o for o in self._operations.values() if not o.over]
 
     async def cancel(self, name: str, identity: Identity, why: str = "") -> Operation:
-        """Cancels an import as `Operation.stop` does, waits for its end, and returns it."""
+        """Cancels an import unless it has ended or its Raft entry is proposed, waits for its end,
+        and returns it.
+        """
         operation = await self.get(name, identity, why)
         operation.stop()
         await self.wait(operation, None)

@@ -354,7 +354,9 @@ class SourceClient:
 
     @contextlib.contextmanager
     def translated(self) -> Iterator[None]:
-        """Turns the block's network and parsing errors into Failed, and applies `convert`."""
+        """Converts the block's network and parsing errors to `Failed`, and raises each `Failed`
+        through the client's `convert` function.
+        """
         try:
             yield
         except Failed as error:

@@ -290,7 +290,9 @@ def without_credential(terms: Terms, text: str) -> str:
 
 
 def report(terms: Terms, error: Failed) -> FailureReport:
-    """Converts a Failed into the report for the parent process, without the credential."""
+    """Converts a failed request to another server into the report for the parent process, with the
+    credential masked.
+    """
     return FailureReport(
         kind=error.kind,
         message=valid_text(without_credential(terms, str(error))),

@@ -37,7 +37,7 @@ class Terms:
 
 
 class SourceRequest[T](Struct, tag=True, forbid_unknown_fields=True):
-    """The base class of requests to the child process.
+    """The base class of requests to the child process that talks to another git server.
 
     The type parameter is the type of the result.
     """
@@ -102,7 +102,9 @@ class PushVerdicts(Struct):
 
 
 class SendPush(SourceRequest[PushVerdicts]):
-    """The request to push to the `url` of a `PushListing`."""
+    """The request that a child process push ref updates and a pack to another git server, at the
+    `url` from its `PushListing`.
+    """
 
     url: str
     commands: list[tuple[bytes, bytes, bytes]]  # ref, old id and new id; at least one
@@ -158,20 +160,24 @@ FailureKind = Literal[
 
 
 class ProgressReport(Struct, tag=True):
-    """The child process's report of the bytes that its request has received so far."""
+    """A report of the bytes received so far, from the child process that talks to another git
+    server.
+    """
 
     received: int  # bytes so far
     objects: int  # in the whole pack; 0: not known yet
 
 
 class ResultReport(Struct, tag=True):
-    """The child process's report that its request succeeded, with the encoded result."""
+    """A successful request's encoded result, from the child process that talks to another git
+    server.
+    """
 
     result: Raw
 
 
 class FailureReport(Struct, tag=True):
-    """The child process's report that its request failed.
+    """The report of a failed request, from the child process that talks to another git server.
 
     `limit` names the exceeded limit, if any. `fetching.SourceFailed` explains the fields after it.
     """
