@@ -81,7 +81,7 @@ _NO_SIGN_OF_DAMAGE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_
 
 
 class FileActions(Protocol):
-    """The file operations that applying log entries needs.
+    """The interface through which applying a log entry links, moves and stores pack files.
 
     All are idempotent, and are repeated after a crash.
     """

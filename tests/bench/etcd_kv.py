@@ -1,7 +1,7 @@
 """The few messages of etcd's v3 API that the benchmarks send, described here and built at run time.
 
 Field numbers are those of etcd's rpc.proto; what is not sent or read is left out, as protobuf
-allows. Must not know who measures what.
+allows.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Time series as `promtool test rules` writes them: recorded once, played back in every test.
 
-Owns the format of the files in `drills/`. Must not know what happened to the cluster.
+Owns the format of the files in `drills/`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The virtual clock: what happens when, in one order for every seed.
 
-Owns time. Must not know what happens.
+Owns time.
 """
 
 from __future__ import annotations

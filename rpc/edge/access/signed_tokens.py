@@ -117,7 +117,7 @@ class Issued(Standard, AccessClaims):
 
 
 class Job(Standard):
-    """The claims of a CI job's OpenID Connect token, whose issuer has a URL.
+    """The claims of a CI job's OpenID Connect token.
 
     The claims grant nothing by themselves. The issuer's bindings map them to permissions.
     """

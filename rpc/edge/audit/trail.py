@@ -51,9 +51,10 @@ class Tally:
         self.forward: Callable[[Entry, str, int], None] | None = None  # in a front
 
     def count(self, entry: Entry, share_of: str = "", front_ms: int | None = None) -> None:
-        """Counts one request. The texts of the entry must be valid Unicode.
+        """Adds one request to the next batch of audit records, where equal entries share a count.
 
-        `front_ms` is the time at which a front has counted it.
+        The entry's texts must be valid Unicode. `share_of` is the user whose limit of entries it
+        uses, and `front_ms` the time at which a front has counted it.
         """
         if self.forward is not None:
             self.forward(entry, share_of, self._clock_ms())

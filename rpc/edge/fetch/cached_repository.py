@@ -46,7 +46,7 @@ from quorepo.storage.names import AT
 
 
 class CachedRepository(ServedRepository):
-    """One request's access to a cache of a forge. See `ServedRepository`."""
+    """Serves one fetch request from a cache of a forge. See `ServedRepository`."""
 
     asks_for_credential = True  # the forge may refuse one, and git sends another only after a 401
 

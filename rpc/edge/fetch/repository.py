@@ -95,7 +95,10 @@ class ServedRepository(abc.ABC):
 
     @abc.abstractmethod
     async def fetch(self, command: Command, request: FetchRequest, reply: Reply) -> RepositoryView:
-        """Answers a fetch whose wanted refs are resolved. Returns the view that it used."""
+        """Negotiates a fetch, sends its pack, and returns the view that it used.
+
+        `request` is the result of `resolve_wanted_refs`.
+        """
 
     async def _open_for_advertisement(self, version: int) -> RepositoryView:
         return await self._defer_read_index(version) or await self._open_current(self._path)

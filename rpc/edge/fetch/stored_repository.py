@@ -34,7 +34,7 @@ from quorepo.storage.names import AT
 
 
 class StoredRepository(ServedRepository):
-    """One fetch request's access to an ordinary repository or a mirror, whose refs the cluster
+    """Serves one fetch request from an ordinary repository or a mirror, whose refs the cluster
     stores. See `ServedRepository`.
     """
 

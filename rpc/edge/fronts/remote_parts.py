@@ -156,8 +156,8 @@ class RemoteTransferSlots(TransferSlots):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteLogins:
-    """Delegates authentication by login callbacks, token issuers and forges to the edge, which
-    limits the requests to them.
+    """Passes a front's logins that need a request to another server on to the edge, which limits
+    those requests.
     """
 
     link: Link

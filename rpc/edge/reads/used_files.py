@@ -144,8 +144,9 @@ class UsedFiles:
 
     @contextlib.contextmanager
     def sending(self, note: Callable[[CheckQueue], None]) -> Iterator[None]:
-        """Wraps a download, and then calls `note` to queue its files for a checksum check, in the
-        queue for successful or for failed transfers.
+        """Schedules a checksum check of the stored files that a download reads, once it has ended.
+
+        `note` adds those files to a queue. A failed download has a queue of its own.
         """
         try:
             yield

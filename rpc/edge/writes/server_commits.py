@@ -91,7 +91,7 @@ class Built:
     @classmethod
     def of(cls, made: Made, expected: bytes | None, taken: Sequence[bytes] = ()) -> Built:
         """Combines the objects of a server-side commit, merge or tag with the ref's expected old
-        value, ready to be committed.
+        value, for the transaction that updates the ref.
         """
         packs = [pack_addition(made.pack)] if made.pack else []
         has_pointers = bool(made.pack and made.pack.has_lfs_pointers)

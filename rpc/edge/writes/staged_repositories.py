@@ -85,8 +85,8 @@ class StagedRepositories:
         verification: Verification,
         head: bytes,
     ) -> log_pb2.TransactionResult:
-        """Creates a repository under its temporary path, sets its refs with one transaction for
-        each of `parts`, and stores `answer` for a retry.
+        """Creates a repository that stays under a temporary path until it is complete, and sets its
+        refs with one transaction for each of `parts`. A retry of the request gets `answer`.
 
         Raises:
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.

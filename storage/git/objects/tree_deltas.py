@@ -55,7 +55,10 @@ class TreeEnds:
         return self._ends.get(tree)
 
     def keep(self, tree: TreeName, ends: Sequence[int], *, shared: bool = False) -> None:
-        """Caches the end offsets of a tree's entries. `shared`: another tree's are reused."""
+        """Caches the end offsets of a tree's entries.
+
+        With `shared`, `ends` is already cached for another tree, so its size is not counted again.
+        """
         cost = _KEY_COST if shared else len(ends) + _KEY_COST
         self.kept += cost
         if self.kept > _KEPT_MAX:

@@ -2,7 +2,7 @@
 
 One leader per term, elected by votes of a majority. A majority stores what is committed, and a disk
 what its replica says of it. One change of members at a time. At rest equal states, and every
-verdict true. Must not know what happens when: that is raft_cluster.py's.
+verdict true. raft_cluster.py decides what happens when.
 """
 
 from __future__ import annotations
