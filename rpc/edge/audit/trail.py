@@ -51,9 +51,10 @@ class Tally:
         self.forward: Callable[[Entry, str, int], None] | None = None  # in a front
 
     def count(self, entry: Entry, share_of: str = "", front_ms: int | None = None) -> None:
-        """Counts one request. The texts of the entry must be valid Unicode.
+        """Adds one request to the next batch of audit records, where equal entries share a count.
 
-        `front_ms` is the time at which a front has counted it.
+        The entry's texts must be valid Unicode. `share_of` is the user whose limit of entries it
+        uses, and `front_ms` the time at which a front has counted it.
         """
         if self.forward is not None:
             self.forward(entry, share_of, self._clock_ms())
@@ -114,8 +115,8 @@ class Trail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Forwards each counted request, with its counter's name, to `forward`; front processes do
-        this because only the edge writes the audit files.
+        """Passes each audit record to `forward`, with the name of its `Tally`, instead of counting
+        it here; fronts do this because only the edge writes the audit files.
         """
         for name, tally in self.tallies.items():
             tally.forward = functools.partial(forward, name)
@@ -131,7 +132,9 @@ class Trail:
         return BackgroundJob("audit", step, _WRITE_INTERVAL_S, is_vital=True, close=self.write)
 
     async def write(self) -> None:
-        """Writes all that was counted so far."""
+        """Writes the audit records that were counted in memory so far to this node's audit
+        files.
+        """
         await shielded(self._write())  # the lock must be held as long as the thread runs
 
     async def _write(self) -> None:
