@@ -13,7 +13,7 @@ from functools import partial
 
 from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Cache, NoSpace
@@ -50,7 +50,9 @@ class CachedRepository(ServedRepository):
 
     asks_for_credential = True  # the forge may refuse one, and git sends another only after a 401
 
-    def __init__(self, parts: FetchParts, path: str, client: ClientOptions, cache: Cache) -> None:
+    def __init__(
+        self, parts: FetchDependencies, path: str, client: ClientOptions, cache: Cache
+    ) -> None:
         super().__init__(parts, path, client)
         self._cache = cache
         self._format_may_be_outdated = False
@@ -138,7 +140,7 @@ class _CacheFetchHandler(FetchHandler):
 
     def __init__(
         self,
-        parts: FetchParts,
+        parts: FetchDependencies,
         cache: Cache,
         view: RepositoryView,
         request: FetchRequest,

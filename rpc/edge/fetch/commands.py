@@ -6,7 +6,7 @@ import dataclasses
 from functools import partial
 
 from quorepo.rpc.edge.fetch.fetch_keys import has_digest, view_digest
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.uploads import Bodies, Incoming
@@ -39,7 +39,12 @@ class Command:
 
 
 async def read_command(
-    parts: FetchParts, view: RepositoryView, version: int, incoming: Incoming, *, may_share: bool
+    parts: FetchDependencies,
+    view: RepositoryView,
+    version: int,
+    incoming: Incoming,
+    *,
+    may_share: bool,
 ) -> Command:
     """Reads an upload-pack request's body, and parses it unless a response to the same bytes is
     cached.

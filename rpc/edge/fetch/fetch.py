@@ -13,7 +13,7 @@ import asyncio
 from quorepo.cluster.state.lookups.purges import last_erasure_index
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.fetch.cached_repository import CachedRepository
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository
 from quorepo.rpc.edge.fetch.stored_repository import StoredRepository
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement
@@ -39,7 +39,7 @@ from quorepo.storage.git.protocol.object_info import object_info_answer
 from quorepo.storage.git.protocol.pktline import FLUSH, error_packet
 
 
-class Fetches(FetchParts):
+class Fetches(FetchDependencies):
     """Serves clones and fetches over HTTP, SSH and gRPC."""
 
     async def advertise(

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.fetch.fetch_keys import (
     weighted_lines,
 )
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase, spent_s
@@ -84,7 +84,7 @@ class FetchHandler:
 
     def __init__(
         self,
-        parts: FetchParts,
+        parts: FetchDependencies,
         open_current: Opener,
         view: RepositoryView,
         request: FetchRequest,

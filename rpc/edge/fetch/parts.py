@@ -21,7 +21,7 @@ from quorepo.storage.limits import StorageLimits
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class FetchParts:
+class FetchDependencies:
     """The caches, services and settings that all fetch requests of a process share."""
 
     builds: Builds

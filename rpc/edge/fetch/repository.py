@@ -14,7 +14,7 @@ from typing import ClassVar
 
 from quorepo.rpc.edge.fetch.commands import Command
 from quorepo.rpc.edge.fetch.fetch_handler import Opener
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.request_context import current_request
@@ -52,7 +52,7 @@ class ServedRepository(abc.ABC):
     asks_for_credential: ClassVar[bool]
     view: RepositoryView  # what the request is answered from; set by `advertise` or `open`
 
-    def __init__(self, parts: FetchParts, path: str, client: ClientOptions) -> None:
+    def __init__(self, parts: FetchDependencies, path: str, client: ClientOptions) -> None:
         self._parts = parts
         self._path = path
         self._client = client

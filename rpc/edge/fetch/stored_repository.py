@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
-from quorepo.rpc.edge.fetch.parts import FetchParts
+from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, encoded_refs
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -40,7 +40,7 @@ class StoredRepository(ServedRepository):
 
     asks_for_credential = False
 
-    def __init__(self, parts: FetchParts, path: str, client: ClientOptions) -> None:
+    def __init__(self, parts: FetchDependencies, path: str, client: ClientOptions) -> None:
         super().__init__(parts, path, client)
         self._warning = client.warning
         self._owes_read_index = False
