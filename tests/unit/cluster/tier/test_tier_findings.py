@@ -99,7 +99,7 @@ def test_the_client_asks_each_node_once_for_a_load_and_keeps_the_cause():
     attempts = Attempts(60, 60, nodes=2)
     for error in (failed, silent):
         attempts.failed(error)
-    assert attempts.gave_up(silent) is failed
+    assert attempts.final_error(silent) is failed
     with pytest.raises(errors.Unavailable, match="down"):
         attempts.failed(failed)
 

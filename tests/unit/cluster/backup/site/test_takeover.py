@@ -295,7 +295,7 @@ def recover_command(lost, monkeypatch):
             return core_pb2.CoreStatus(cluster_id="tested", node=peer.node, groups=groups)
 
         clients = mock.AsyncMock(**{"status.side_effect": status})
-        monkeypatch.setattr(old_site, "PeerClients", lambda credentials: clients)
+        monkeypatch.setattr(old_site, "PeerClients", lambda credentials, route: clients)
         options = ["--config", __file__, "--force", "--cluster-name=tested", *more]
         return CliRunner().invoke(root, ["cluster", "recover", *options])
 
