@@ -70,7 +70,7 @@ class VisibleCommits:
         self._api = api
 
     async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> Located:
-        """Resolves a URL's `REV/PATH`, such as `main/src/app.py`, to a commit that the caller may
+        """Resolves a URL's `REV/PATH`, such as `main/Makefile`, to a commit that the caller may
         see and a file path; an empty text is HEAD. Raises NotFound, InvalidArgument.
         """
         text = text or b"HEAD"
