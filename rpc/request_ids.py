@@ -29,7 +29,7 @@ def new_request_uuid(now_ms: int | None = None) -> uuid.UUID:
     return uuid.UUID(int=value)
 
 
-def made_at_ms(request_id: bytes) -> int | None:
+def request_id_time_ms(request_id: bytes) -> int | None:
     """Returns a request id's creation time, as Unix time in ms; None if it is no UUIDv7.
 
     Args:

@@ -23,7 +23,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
 )
 from quorepo.rpc.cli.common.options import resolve_settings
-from quorepo.rpc.common.git_over_ssh import Sections, parse_command, read_commands
+from quorepo.rpc.common.git_over_ssh import RequestSplitter, parse_command, read_commands
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.pktline import FLUSH
 
@@ -84,7 +84,7 @@ def command(
                 _push(client, path)
             else:
                 _fetch(client, path, version)
-        except (_CutOff, InvalidArgument, errors.CutStream) as error:
+        except (_TruncatedRequest, InvalidArgument, errors.CutStream) as error:
             raise _broken(str(error), pushes) from error
         except errors.OutcomeUnknown as error:
             raise _broken(str(error.__cause__ or error), pushes) from error
@@ -143,7 +143,7 @@ def _broken(reason: str, pushes: bool, fetch_code: int = EXIT_FAILED) -> Failure
     return Failure(reason, unchanged=True, next_step="fetch again", exit_code=fetch_code)
 
 
-class _CutOff(Exception):
+class _TruncatedRequest(Exception):
     """Raised when the input from git ends in the middle of a request."""
 
 
@@ -151,26 +151,26 @@ class _Input:
     """Reads the input from git: first pkt-lines, and then raw bytes."""
 
     def __init__(self) -> None:
-        self._sections = Sections(_REQUEST_BYTES_MAX)
+        self._splitter = RequestSplitter(_REQUEST_BYTES_MAX)
 
     def section(self) -> bytes:
         """Reads pkt-lines up to and including a flush; returns b"" at the end of the input.
 
         Raises:
-            _CutOff: the input ends in between.
+            _TruncatedRequest: the input ends in between.
             InvalidArgument: it is too long, or no pkt-line.
         """
-        while (section := self._sections.take()) is None:
+        while (section := self._splitter.take()) is None:
             if not (piece := _read()):
-                if self._sections.is_begun:
-                    raise _CutOff("git disconnected in the middle of a request")
+                if self._splitter.has_partial_request:
+                    raise _TruncatedRequest("git disconnected in the middle of a request")
                 return b""
-            self._sections.feed(piece)
+            self._splitter.feed(piece)
         return section
 
     def rest(self) -> Iterator[bytes]:
         """Everything up to the end of the input."""
-        piece = self._sections.take_rest()
+        piece = self._splitter.take_rest()
         while piece or (piece := _read()):
             yield piece
             piece = b""

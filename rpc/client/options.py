@@ -16,7 +16,7 @@ from quorepo.rpc.client.choices import check_consistency
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.common.client_tls import read_ca_file
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.storage.text_files import UndecodableText, decode_text
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
@@ -190,7 +190,7 @@ def _check_without_tls(listed: Sequence[str], addresses: Sequence[str]) -> None:
         raise InvalidArgument.unsent("an https:// endpoint needs TLS: give ca_file")
 
     for address in addresses:
-        if not stays_here(address):
+        if not is_local_endpoint(address):
             raise InvalidArgument.unsent(
                 f"{address} is another machine, and without TLS anyone on the way could read "
                 "the token: give ca_file"

@@ -61,22 +61,22 @@ class Session:
             self.moved(*filter(None, (stored, *(getattr(request, name) for name in method.moves))))
         elif isinstance(answer, event_pb2.WatchResponse):
             event = answer.event
-            self.heard(event.path, event.revision, is_new=event.kind in _MOVES)
-            self.heard(event.old_path, event.revision, is_new=True)
+            self.record_event(event.path, event.revision, is_new=event.kind in _MOVES)
+            self.record_event(event.old_path, event.revision, is_new=True)
         elif hasattr(request, "requests"):
             for one, item in zip(request.requests, answer.items, strict=True):
                 self.learn(method, one, item.response)
         elif (revision := _revision_in(answer)) and (path := repository_of(method, request)):
-            self.saw(path, revision)
+            self.record_response(path, revision)
 
-    def saw(self, path: str, revision: common_pb2.Revision) -> None:
+    def record_response(self, path: str, revision: common_pb2.Revision) -> None:
         """Records a revision from a response about the repository at `path`."""
         with self._lock:
             if path not in self._seen:
                 self._seen[path] = (revision.incarnation, revision.counter)
             self._raise(path, revision)
 
-    def heard(self, path: str, revision: common_pb2.Revision, *, is_new: bool) -> None:
+    def record_event(self, path: str, revision: common_pb2.Revision, *, is_new: bool) -> None:
         """Records the revision that a change event reports for the repository at `path`.
 
         `is_new` means that the path now has another repository. A path that was not read yet stays

@@ -120,7 +120,7 @@ def documents_in(source: bytes | str) -> list[Any]:
         except UndecodableText as error:
             raise ValueError(f"the JSON {error}") from None
     text, documents = source.removeprefix("\ufeff"), []
-    decoder, position = json.JSONDecoder(object_pairs_hook=_without_twins), 0
+    decoder, position = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys), 0
     while (position := _BLANKS.match(text, position).end()) < len(text):  # type: ignore[union-attr]
         try:
             document, position = decoder.raw_decode(text, position)
@@ -132,7 +132,7 @@ def documents_in(source: bytes | str) -> list[Any]:
     return documents
 
 
-def _without_twins(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     document: dict[str, Any] = {}
     for key, value in pairs:
         if key in document:
@@ -173,12 +173,12 @@ def _standard(descriptor: Any, document: Any, json_path: str) -> dict[str, Any]:
             raise ValueError(f"{json_path} has no field {key!r} ({hint})")
         field = fields[key]
         pairs.append((field.name, _each(field, value, f"{json_path}.{key}", _standard_value)))
-    standard = _without_twins(pairs)
-    keep_zone(descriptor, standard)
+    standard = _reject_duplicate_keys(pairs)
+    fill_utc_offset(descriptor, standard)
     return standard
 
 
-def keep_zone(descriptor: Any, document: dict[str, Any]) -> None:
+def fill_utc_offset(descriptor: Any, document: dict[str, Any]) -> None:
     """Fills a missing `utc_offset_minutes` in the JSON of a commit's author or committer from the
     time zone of its `time`, which protobuf would drop.
     """

@@ -43,7 +43,7 @@ def parse_command(command: str, services: Collection[str] = TRANSFERS) -> tuple[
     return words[0], words[1].lstrip("/")
 
 
-class Sections:
+class RequestSplitter:
     """Splits a git client's byte stream at the points where the client waits for a response.
 
     Pkt-lines come first, then raw bytes.
@@ -55,7 +55,7 @@ class Sections:
         self._taken = bytearray()
 
     @property
-    def is_begun(self) -> bool:
+    def has_partial_request(self) -> bool:
         """Whether part of a request has arrived without its flush packet, so that an end of the
         input now is an error.
         """

@@ -18,7 +18,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def stays_here(endpoint: str) -> bool:
+def is_local_endpoint(endpoint: str) -> bool:
     """Returns whether `HOST:PORT`, `[V6]:PORT`, a bare host or `unix:PATH` is on this machine."""
     if endpoint.startswith("unix:"):
         return True

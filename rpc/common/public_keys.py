@@ -46,7 +46,7 @@ CERTIFICATE = (
 )
 
 
-def holds_public_key(text: str) -> bool:
+def contains_public_key(text: str) -> bool:
     """Returns whether a text contains a public key or certificate, even a truncated or bad one."""
     return bool(_ANY_PUBLIC.search(text))
 
@@ -90,7 +90,7 @@ def openssh_line(content: str | bytes) -> str:
         raise ValueError(
             "is PEM, not an SSH public key; convert it: ssh-keygen -i -m PKCS8 -f FILE"
         )
-    if _OPTIONS.search(text) and holds_public_key(text):
+    if _OPTIONS.search(text) and contains_public_key(text):
         raise ValueError(_HAS_OPTIONS)
 
     text = _unwrapped(text)
@@ -124,7 +124,7 @@ def _unwrapped(text: str) -> str:
         if _is_whole(encoded, strings):
             comment = " ".join(words[end:])
             is_wrapped = end > 2 or "\n" in text
-            if is_wrapped and not (holds_public_key(comment) or _START.search(comment)):
+            if is_wrapped and not (contains_public_key(comment) or _START.search(comment)):
                 return f"{words[0]} {encoded} {comment}".rstrip()
             break
     return text

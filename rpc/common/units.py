@@ -44,7 +44,7 @@ def parse_seconds(text: str) -> float:
     return sum(number * _SECONDS[unit or "s"] for number, unit in _parts(text))
 
 
-def refuse_unclear_minutes(text: str) -> None:
+def refuse_ambiguous_minutes(text: str) -> None:
     """Refuses `6m` in a duration that decides what is deleted: it may mean six months.
 
     Raises:

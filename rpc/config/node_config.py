@@ -24,7 +24,7 @@ from quorepo.cluster.config_section import Section, resolve_links
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.tier.tier_config import TierSection
-from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_unclear_minutes
+from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_ambiguous_minutes
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
 from quorepo.rpc.config.config_types import machine_host, takes_unit
@@ -285,7 +285,7 @@ def _convert_units(table: dict[str, Any], prefix: str = "") -> dict[str, str]:
         elif isinstance(value, str) and takes_unit(key) and not _is_number(value):
             try:
                 if _DELETES.search(key):
-                    refuse_unclear_minutes(value)
+                    refuse_ambiguous_minutes(value)
                 table[key] = parse_bytes(value) if "bytes" in key else parse_seconds(value)
             except ValueError as error:
                 problems[f"{prefix}{key}"] = str(error)

@@ -41,7 +41,7 @@ def _own_channel(config: NodeConfig) -> grpc.Channel:
     return grpc.secure_channel(address, api_credentials(config), options=options)
 
 
-def _obstacle(config: NodeConfig) -> str | None:
+def _why_not_serving(config: NodeConfig) -> str | None:
     """Asks the node, and returns why it does not serve; None if it does."""
     with _own_channel(config) as channel:
         request = health_pb2.HealthCheckRequest(service="readiness")
@@ -59,7 +59,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="quorepo healthcheck")
     parser.add_argument("--config", type=Path, default=Path(DEFAULT_CONFIG))
     try:
-        obstacle = _obstacle(load_config(parser.parse_args().config))
+        obstacle = _why_not_serving(load_config(parser.parse_args().config))
     except (QuorepoError, OSError) as error:
         obstacle = str(error)
     if obstacle is None:

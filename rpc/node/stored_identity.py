@@ -59,7 +59,7 @@ def refuse_new_host_name(config: NodeConfig) -> None:
 def refuse_lost_certificate(config: NodeConfig) -> None:
     """Raises ConfigError if a node with peers has lost its certificate, and cannot get another."""
     tls = config.cluster.tls
-    if tls.certificate_file.exists() or _has_way_to_the_ca(config):
+    if tls.certificate_file.exists() or _can_obtain_certificate(config):
         return
 
     if others := other_members(config):
@@ -75,7 +75,7 @@ def refuse_lost_certificate(config: NodeConfig) -> None:
 def new_ca_warning(config: NodeConfig) -> str:
     """Returns the warning that a start will create a CA for an existing cluster, or ""."""
     cluster = config.cluster
-    has_files = cluster.tls.certificate_file.exists() or _has_way_to_the_ca(config)
+    has_files = cluster.tls.certificate_file.exists() or _can_obtain_certificate(config)
     if not cluster.bootstrap or has_files or _member(config) is None:
         return ""
     return (
@@ -132,7 +132,7 @@ def other_members(config: NodeConfig) -> list[str]:
     return sorted(one.node for one in replicas if one.node != identity.node)
 
 
-def _has_way_to_the_ca(config: NodeConfig) -> bool:
+def _can_obtain_certificate(config: NodeConfig) -> bool:
     """Returns whether the files exist with which a start gets a certificate from an existing CA."""
     cluster = config.cluster
     if cluster.bootstrap:

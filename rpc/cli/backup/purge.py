@@ -108,7 +108,7 @@ def command(
             watch_for_rivals(whole)  # the deletion may be a copy's
         if has_cluster:
             _purge_in_cluster(settings, repository_id)
-        with _under_way(repository_id):
+        with _reporting_incomplete_purge(repository_id):
             document = described(purge(archive, repository_id, scratch), is_plan=False)
     emit_done(document, settings.output, _lines(document))
     if document["unreadable"]:
@@ -154,12 +154,12 @@ def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
     # Only an earlier timeline may have had the repository.
     with api_client(settings) as client, contextlib.suppress(errors.NotFound):
         client.repositories.purge(repository_id)
-    with _under_way(repository_id), api_client(settings) as client:
+    with _reporting_incomplete_purge(repository_id), api_client(settings) as client:
         client.backup.now(base=True, timeout_s=_WAIT_S)
         print_tier_copies(client)
 
 
-def _under_way(repository_id: str) -> contextlib.AbstractContextManager[None]:
+def _reporting_incomplete_purge(repository_id: str) -> contextlib.AbstractContextManager[None]:
     return reporting_incomplete("the purge", f"repeat the command for {repository_id}")
 
 

@@ -28,7 +28,7 @@ from quorepo.rpc.cli.common.options import Settings, common_options, config_opti
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.common.client_tls import client_context
-from quorepo.rpc.common.loopback import is_loopback, stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint, is_loopback
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
 from quorepo.storage.text_files import UndecodableText, as_utf8
 
@@ -193,10 +193,10 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     history = cluster_pb2.ListMembershipChangesRequest(limit=_HISTORY)
     bundle.ask("history.json", lambda: ask(history))
     bundle.ask("scrub.json", lambda: ask(cluster_pb2.VerifyRequest()))
-    asked_here = all(map(stays_here, settings.endpoints))
+    asked_here = all(map(is_local_endpoint, settings.endpoints))
     for node in found["nodes"]:
         if node["metrics"] and node["reachable"]:
-            local = node["name"] == found["answered_by"] or stays_here(node["peer"])
+            local = node["name"] == found["answered_by"] or is_local_endpoint(node["peer"])
             query = functools.partial(
                 _metrics, settings, node["metrics"], same_machine=asked_here and local
             )

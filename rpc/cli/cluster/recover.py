@@ -13,12 +13,12 @@ import click
 
 from quorepo.cluster.groups import GROUPS
 from quorepo.rpc.cli.cluster.takeover_dialog import (
-    access_line,
-    after_claim,
     allow_laxer_option,
     iso_time,
+    lost_revocations_line,
     next_steps,
     report_lines,
+    reporting_incomplete_takeover,
     stopped_node,
     takeover_loss,
     takeover_settings,
@@ -143,7 +143,7 @@ def recover(
         )
 
         takeover.claim(note)
-        with after_claim():
+        with reporting_incomplete_takeover():
             report = takeover.complete({})
 
     def lines() -> None:
@@ -235,7 +235,7 @@ def _show(
     """Says what would be lost; without `output`, on standard error."""
     document = _document(best, survivors, report)
     lines = [*_preview(best, survivors, report), *report_lines(report, node)]
-    text = "\n".join([*lines, access_line(document["access_as_of_ms"])])
+    text = "\n".join([*lines, lost_revocations_line(document["access_as_of_ms"])])
     if output is None:
         note(text)
     else:

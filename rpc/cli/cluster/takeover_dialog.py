@@ -104,7 +104,7 @@ def _dry_run_folder() -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def after_claim() -> Iterator[None]:
+def reporting_incomplete_takeover() -> Iterator[None]:
     """Turns errors in the `with` body into a Failure that says that the takeover is incomplete,
     since the old cluster may already be superseded.
     """
@@ -155,7 +155,7 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
         if one["entries_replaced"]:
             line += f", in place of {one['entries_replaced']} that were not certain"
         lines.append(line)
-    lines += _history_lines(report) + _dropped_lines(report) + laxer_lines(report)
+    lines += _history_lines(report) + _dropped_lines(report) + laxer_setting_lines(report)
     lines += [f"LOST, though committed: {text}" for text in report["missing"]]
     lines += [f"DAMAGED: {path} lacks a pack" for path in report["damaged"]]
     lines += [f"purged: repository {key}" for key in report["purged"]]
@@ -164,7 +164,7 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
     return lines if is_planned else lines + _fence_lines(report, node)
 
 
-def laxer_lines(report: Report) -> list[str]:
+def laxer_setting_lines(report: Report) -> list[str]:
     """Formats a line for each setting in which the old cluster was stricter than this node."""
     from quorepo.cluster.backup.restore.former_safeguards import setting_lines
 
@@ -227,16 +227,17 @@ def _dropped_lines(report: Report) -> list[str]:
 def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
     """Returns the line that says which pushes a takeover may lose.
 
-    It ignores the directory, which holds no pushes and may have long been idle; see `access_line`.
+    It ignores the directory, which holds no pushes and may have long been idle; see
+    `lost_revocations_line`.
     """
     if is_planned:
         return "lost: nothing; the move waits for every write that the old site acknowledged"
     after_ms = min(one["not_known_after_ms"] for one in report["result"][1:])
     named = ("missing", "damaged", "dropped", "disagreements", "older_copies")
-    return lost_line(iso_time(after_ms), is_whole=not any(report[key] for key in named))
+    return lost_pushes_line(iso_time(after_ms), is_whole=not any(report[key] for key in named))
 
 
-def lost_line(after: str, *, is_whole: bool) -> str:
+def lost_pushes_line(after: str, *, is_whole: bool) -> str:
     """Returns the warning that any pushes made after the time `after` are lost.
 
     `is_whole` means that nothing older is missing.
@@ -273,7 +274,7 @@ def _fence_lines(report: Report, node: NodeConfig) -> list[str]:
     ]
 
 
-def access_line(as_of_ms: int) -> str:
+def lost_revocations_line(as_of_ms: int) -> str:
     """Returns the warning that tokens, keys and grants revoked after `as_of_ms` work again."""
     return (
         f"users, grants and revocations are as of {iso_time(as_of_ms)}: tokens, keys and "

@@ -23,12 +23,12 @@ exist_ok_option = click.option(
 )
 
 
-def create_or_find[Made, Found](
+def create_or_find[Created, Found](
     what: str,
     exist_ok: bool,
-    create: Callable[[], Made],
+    create: Callable[[], Created],
     find: Callable[[], Iterable[tuple[Found, Comparison]]],
-) -> tuple[Made | Found, bool]:
+) -> tuple[Created | Found, bool]:
     """Creates a resource or, with `exist_ok`, finds an equal one; also returns whether it existed.
 
     `find` yields the candidates. If a concurrent command wins, `create` must raise AlreadyExists.

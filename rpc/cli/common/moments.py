@@ -15,12 +15,12 @@ import click
 
 from quorepo.rpc.cli.common.output import moment
 from quorepo.rpc.cli.common.unit_options import is_bare_number
-from quorepo.rpc.common.units import parse_seconds, refuse_unclear_minutes
+from quorepo.rpc.common.units import parse_seconds, refuse_ambiguous_minutes
 
 if TYPE_CHECKING:
     from quorepo.types import Revision
 
-_TYPED_AT = "quorepo.typed_at"
+_RAW_TIME_OPTION = "quorepo.raw_time_option"
 _WEEKDAYS = ("MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN")
 _DAYS_BACK = {"TODAY": 0, "YESTERDAY": 1}
 # The formats besides ISO 8601, without the weekday, the zone and commas.
@@ -90,7 +90,7 @@ class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in o
         """
         text = str(value)
         if ctx is not None:
-            ctx.meta[_TYPED_AT] = text
+            ctx.meta[_RAW_TIME_OPTION] = text
         if self._or_all and text == "all":
             return None
         if self._or_revision and (at := re.fullmatch(r"before:([0-9]{1,18})\.([0-9]{1,18})", text)):
@@ -122,12 +122,12 @@ def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = Fals
     except ValueError:
         age_s = None
     if deletes and age_s is not None:
-        refuse_unclear_minutes(length)
+        refuse_ambiguous_minutes(length)
     try:
         if age_s is not None:
             return now - timedelta(seconds=age_s)
         return parse_date(words, now.astimezone().date())
-    except Unclear as error:
+    except AmbiguousTime as error:
         raise ValueError(f"{text!r} {error}") from None
     except ValueError, OverflowError:
         raise ValueError(
@@ -143,12 +143,12 @@ def moment_line(value: datetime) -> str:
     return f"the moment is {moment(value)}{local}"
 
 
-def typed_at() -> str | None:
+def raw_time_option() -> str | None:
     """Returns the unparsed text of the running command's time option, such as `--at`, or None."""
-    return click.get_current_context().meta.get(_TYPED_AT)
+    return click.get_current_context().meta.get(_RAW_TIME_OPTION)
 
 
-class Unclear(ValueError):
+class AmbiguousTime(ValueError):
     """Raised for a text that looks like a time but does not name exactly one.
 
     The message continues a sentence that begins with the quoted text.
@@ -161,7 +161,7 @@ def parse_date(text: str, today: date) -> datetime:
     A text without a zone is in local time.
 
     Raises:
-        Unclear: the text has several meanings, or contradicts itself.
+        AmbiguousTime: the text has several meanings, or contradicts itself.
         ValueError, OverflowError: it is no time.
     """
     text = _COMMENT.sub("", " ".join(text.upper().split()))
@@ -186,7 +186,7 @@ def parse_date(text: str, today: date) -> datetime:
 
 
 def _parse_words(words: list[str], today: date) -> datetime:
-    """Parses a date that is not ISO 8601 and has no zone. Raises ValueError or Unclear."""
+    """Parses a date that is not ISO 8601 and has no zone. Raises ValueError or AmbiguousTime."""
     first, *rest = words
     if first in _DAYS_BACK:
         words = [str(today - timedelta(days=_DAYS_BACK[first])), *(rest or ["0:00"])]
@@ -197,7 +197,9 @@ def _parse_words(words: list[str], today: date) -> datetime:
 
     written = _parse_format(" ".join(words))
     if first in _WEEKDAYS and first != _WEEKDAYS[written.weekday()]:
-        raise Unclear(f"names a different weekday than {written.date()}, which is a {written:%A}")
+        raise AmbiguousTime(
+            f"names a different weekday than {written.date()}, which is a {written:%A}"
+        )
     return written
 
 
@@ -223,7 +225,7 @@ def _in_zone(written: datetime, zone: str) -> datetime:
             return own[0]
         if zone in _ZONES:
             return written.replace(tzinfo=_ZONES[zone])
-        raise Unclear(
+        raise AmbiguousTime(
             f"has the zone {zone!r}, which is ambiguous or unknown; "
             "write UTC, or an offset such as +0530"
         )
@@ -232,4 +234,4 @@ def _in_zone(written: datetime, zone: str) -> datetime:
         return (real or meanings[::-1])[0]
     offsets = " or ".join(f"{one:%z}" for one in meanings)
     what = "is ambiguous: the clocks showed it twice" if real else "was skipped by the clocks"
-    raise Unclear(f"{what} when they were changed; add the offset, {offsets}")
+    raise AmbiguousTime(f"{what} when they were changed; add the offset, {offsets}")

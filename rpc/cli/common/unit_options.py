@@ -6,7 +6,7 @@ import math
 
 import click
 
-from quorepo.rpc.common.units import DAY_S, parse_bytes, parse_seconds, refuse_unclear_minutes
+from quorepo.rpc.common.units import DAY_S, parse_bytes, parse_seconds, refuse_ambiguous_minutes
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
@@ -54,7 +54,7 @@ class Retention(Duration):
         super().__init__(min_s=min_s, or_never=or_never)
 
     def _seconds(self, text: str) -> float:
-        refuse_unclear_minutes(text)
+        refuse_ambiguous_minutes(text)
         length_s = parse_seconds(text)
         if is_bare_number(text) and 0 < length_s < DAY_S:
             raise ValueError(
@@ -71,7 +71,7 @@ class Lifetime(Duration):
         super().__init__(max_s=100 * 366 * DAY_S, or_never=True)
 
     def _seconds(self, text: str) -> float:
-        refuse_unclear_minutes(text)
+        refuse_ambiguous_minutes(text)
         if is_bare_number(text):
             raise ValueError(
                 f"{text!r} has no unit, and a wrong guess deletes data; write it as in "

@@ -219,7 +219,7 @@ def prepare(
     provide_certificates(root / "secrets", [node.name for node in (*members, *spares)], now)
     host_keys = ""
     if ssh_key is not None:
-        _let_in(ssh_key, tokens)
+        _add_ssh_admin(ssh_key, tokens)
         host_keys = _provide_host_keys(root / "secrets")
     for node in (*members, *spares):
         known = members if node in members else (*members, node)
@@ -229,7 +229,7 @@ def prepare(
     return DemoLayout(root, members, token, ephemeral, spares, link_code)
 
 
-def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
+def _add_ssh_admin(ssh_key: str | bytes, tokens: Path) -> None:
     """Adds the admin user `ssh` with this public key to the users file."""
     others = [
         line

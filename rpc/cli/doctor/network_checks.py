@@ -29,7 +29,7 @@ from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
 from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context, read_ca_file
 from quorepo.rpc.common.connecting import connect_to_first, resolve
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
 from quorepo.rpc.edge.health.assessment import assess
@@ -53,7 +53,7 @@ _VERDICTS: dict[str, Severity] = {"healthy": "ok", "degraded": "warning", "unava
 _SEVERITIES: dict[str, Severity] = {"critical": "error", "warning": "warning", "info": "info"}
 
 
-class Other:
+class PeerNode:
     """A peer node's name, addresses and release. Values that this node lacks are empty."""
 
     def __init__(self, name: str, peer: str, row: Any = None) -> None:
@@ -66,7 +66,7 @@ class Other:
         self.level: int = Registration.decode(row.version).level if row else 0
 
 
-def other_nodes(machine: Machine) -> list[Other]:
+def other_nodes(machine: Machine) -> list[PeerNode]:
     """Returns the cluster's other nodes, from this node's copy of the directory group's state, or
     else from the setting cluster.peers.
     """
@@ -78,9 +78,9 @@ def other_nodes(machine: Machine) -> list[Other]:
         except QuorepoError, FatalError, sqlite3.Error, OSError:  # a disk that can't be written
             rows = []
     if rows:
-        return [Other(row.name, row.peer_address, row) for row in rows if row.name != own]
+        return [PeerNode(row.name, row.peer_address, row) for row in rows if row.name != own]
     peers = machine.config.cluster.peers
-    return [Other(name, address) for name, address in peers.items() if name != own]
+    return [PeerNode(name, address) for name, address in peers.items() if name != own]
 
 
 def check_addresses(machine: Machine) -> Iterator[Finding]:
@@ -187,7 +187,7 @@ def _bind(host: str, port: int) -> None:
         listener.close()
 
 
-def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
+def check_peers(machine: Machine, others: Sequence[PeerNode]) -> Iterator[Finding]:
     """Checks that this machine reaches each other node's peer port with mutual TLS."""
     tls = machine.config.cluster.tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # with the checks that a node makes
@@ -205,9 +205,9 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     is_founding = is_new and bool(config.cluster.bootstrap_expect)
     if is_new and not others:
         contacts = (one for one in config.cluster.join if one != config.advertise.peer_address)
-        others = [Other(_CONTACT, address) for address in contacts]
+        others = [PeerNode(_CONTACT, address) for address in contacts]
 
-    def probe(other: Other) -> Finding:
+    def probe(other: PeerNode) -> Finding:
         try:
             _handshake(other, context, machine.timeout_s)
         except ssl.SSLCertVerificationError as error:
@@ -245,7 +245,7 @@ def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
         yield Finding(11, "info", "no other node is known here")
 
 
-def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
+def _handshake(other: PeerNode, context: ssl.SSLContext, timeout_s: float) -> None:
     host, port = split_address(other.peer)
     with (
         _connect((host, port), timeout_s) as plain,
@@ -258,7 +258,7 @@ def _handshake(other: Other, context: ssl.SSLContext, timeout_s: float) -> None:
             secure.recv(1)
 
 
-def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
+def check_inbound_links(machine: Machine, others: Sequence[PeerNode]) -> Iterator[Finding]:
     """Asks each other node, through its API, whether it is connected to this node."""
     if not machine.running:
         yield Finding(12, "skipped", "the node is stopped", "start it, then run doctor again")
@@ -274,8 +274,8 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
 
     own = machine.config.node.name
 
-    def ask(other: Other) -> Finding:
-        refused = _not_asked(machine, other)
+    def ask(other: PeerNode) -> Finding:
+        refused = _reason_to_skip(machine, other)
         if refused is not None:
             return refused
 
@@ -324,15 +324,15 @@ def _query_failure(number: int, node: str, error: errors.ApiError, usual_step: s
     return Finding(number, "error", f"{what}: {cause}", error.next_step or usual_step)
 
 
-def _not_asked(machine: Machine, other: Other) -> Finding | None:
+def _reason_to_skip(machine: Machine, other: PeerNode) -> Finding | None:
     """Why the token is not sent to another node; None: it may be sent. Without TLS the token never
     leaves the machine, and another machine's loopback address would reach an unrelated process
     here."""
     there = f"on {other.name}: quorepo cluster health shows which nodes it cannot reach"
     if not other.grpc:
         return Finding(12, "skipped", f"the gRPC address of {other.name} is not known here")
-    if stays_here(other.grpc):
-        if stays_here(other.peer):
+    if is_local_endpoint(other.grpc):
+        if is_local_endpoint(other.peer):
             return None
         return Finding(
             12, "skipped", f"{other.name} serves gRPC on loopback only ({other.grpc})", there
@@ -363,7 +363,7 @@ def _client(machine: Machine, address: str, timeout_s: float, server_name: str =
     return Client.with_options(options)
 
 
-def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
+def check_versions(machine: Machine, others: Sequence[PeerNode]) -> Iterator[Finding]:
     """Compares this program's version with those that the other nodes last registered."""
     different = [other for other in others if other.version and other.version != __version__]
     if old := [(other.name, other.version) for other in others if is_too_old(other.level)]:
@@ -383,7 +383,7 @@ def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Findin
         yield Finding(9, "ok", f"{__version__}, the same as {known} other node(s)")
 
 
-def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
+def check_clocks(machine: Machine, others: Sequence[PeerNode]) -> Iterator[Finding]:
     """Compares this clock with the other nodes' HTTP Date headers, to about half a second."""
     asked = [other for other in others if other.http]
     if not asked:
@@ -395,7 +395,7 @@ def check_clocks(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]
         )
         return
 
-    def ask(other: Other) -> Finding:
+    def ask(other: PeerNode) -> Finding:
         try:
             skew = _skew_s(machine, other.http)
         except (OSError, ValueError) as error:
@@ -441,7 +441,7 @@ def _skew_s(machine: Machine, url: str) -> float:
     return email.utils.parsedate_to_datetime(date).timestamp() + 0.5 - middle
 
 
-def _each(others: Sequence[Other], ask: Callable[[Other], Finding]) -> Iterator[Finding]:
+def _each(others: Sequence[PeerNode], ask: Callable[[PeerNode], Finding]) -> Iterator[Finding]:
     if others:
         with ThreadPoolExecutor(min(len(others), _THREADS_MAX)) as pool:
             yield from pool.map(ask, others)

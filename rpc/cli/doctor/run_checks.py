@@ -59,7 +59,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         9: lambda: network_checks.check_versions(machine, others),
         10: lambda: network_checks.check_addresses(machine),
         11: lambda: network_checks.check_peers(machine, others),
-        12: lambda: network_checks.check_heard(machine, others),
+        12: lambda: network_checks.check_inbound_links(machine, others),
         13: lambda: network_checks.check_clocks(machine, others),
         14: lambda: network_checks.check_cluster(machine),
         15: lambda: itertools.chain(disk_checks.check_machine(machine), check_libraries()),

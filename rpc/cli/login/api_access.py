@@ -21,11 +21,11 @@ from quorepo.rpc.cli.common.saved_login import SavedLogin
 from quorepo.rpc.cli.login.discovery import Cluster
 from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context, system_cas
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.common.tokens import LOGIN_PATH, SHORT_HEADER_CHARACTERS
 
 
-class Accepted(NamedTuple):
+class VerifiedLogin(NamedTuple):
     """The user that a valid token identifies, and the API endpoints to save."""
 
     actor: str
@@ -42,7 +42,7 @@ def api_options(cluster: Cluster, endpoints: tuple[str, ...]) -> ClientOptions:
     described = cluster.description
     endpoints = endpoints or _api_address(cluster)
     ca_pem = None
-    if described.api_tls or not all(map(stays_here, endpoints)):
+    if described.api_tls or not all(map(is_local_endpoint, endpoints)):
         # The API may have the cluster's own CA while git has a public one, which vouches for it.
         ca_pem = (cluster.ca_pem or _public_cas()) + (described.ca_pem or "").encode()
     return ClientOptions(endpoints, ca_pem, TIMEOUT_S, TIMEOUT_S, one_node=True)
@@ -50,7 +50,8 @@ def api_options(cluster: Cluster, endpoints: tuple[str, ...]) -> ClientOptions:
 
 def _api_address(node: Cluster, *, at_git_host: bool = False) -> tuple[str, ...]:
     address = node.description.api_address
-    if at_git_host or (stays_here(address) and not is_local(node.url)):  # its loopback is not ours
+    # A remote node's loopback address would reach this machine instead.
+    if at_git_host or (is_local_endpoint(address) and not is_local(node.url)):
         address = f"[{urlsplit(node.url).hostname}]:{address.rpartition(':')[2]}"
     return addresses([address])
 
@@ -62,7 +63,7 @@ def other_endpoints(nodes: Sequence[Cluster], options: ClientOptions) -> Iterato
     for node in nodes:
         [address] = _api_address(node)
         is_plain = node.url.startswith("http:") and not node.description.api_tls
-        if node.description.api_tls if options.ca_pem else is_plain and stays_here(address):
+        if node.description.api_tls if options.ca_pem else is_plain and is_local_endpoint(address):
             yield address
 
 
@@ -88,7 +89,7 @@ def check_size(cluster: Cluster, token: str, *, for_git: bool) -> None:
             raise Failure(f"{cause}, which a proxy refuses (HTTP {status})", next_step=advice)
 
 
-def check_token(cluster: Cluster, options: ClientOptions, login: SavedLogin) -> Accepted:
+def check_token(cluster: Cluster, options: ClientOptions, login: SavedLogin) -> VerifiedLogin:
     """Tries a login's token at the API. Raises Failure unless the cluster accepts it."""
     token, choices = login.token, [options.endpoints]
     if cluster.description.has_public_url and options.ca_pem and not login.endpoints:
@@ -107,7 +108,7 @@ def check_token(cluster: Cluster, options: ClientOptions, login: SavedLogin) -> 
         else:
             if problem:
                 note(f"warning: {problem}; commands depend on {endpoints[0]} (see --endpoint)")
-            return Accepted(caller.actor, caller.label, caller.node_urls, endpoints)
+            return VerifiedLogin(caller.actor, caller.label, caller.node_urls, endpoints)
     # Often only git's port is open to laptops, and git needs no more.
     status, answer = request_json(
         f"{cluster.url}/quorepo.v1.AccessService/GetCaller",
@@ -122,7 +123,7 @@ def check_token(cluster: Cluster, options: ClientOptions, login: SavedLogin) -> 
         raise Failure(problem, next_step=advice, exit_code=EXIT_UNAVAILABLE)
     note(f"warning: only git will work ({problem}); for quorepo's commands, {advice}")
     node_urls = answer.get("nodeUrls", ())
-    return Accepted(answer["actor"], answer.get("label", ""), node_urls, choices[0])
+    return VerifiedLogin(answer["actor"], answer.get("label", ""), node_urls, choices[0])
 
 
 def _refused(cluster: Cluster, token: str, why: str) -> Failure:

@@ -11,7 +11,7 @@ from quorepo import Client
 from quorepo.errors import ApiError, Conflict
 from quorepo.types import CommitResult, MergeResult
 
-Answer = dict[str, object]
+ToolOutput = dict[str, object]
 
 _FILES_MAX = 50
 _LOST_BYTES_MIN = 1000
@@ -19,15 +19,15 @@ _CONFLICT_CHARACTERS_MAX = 32 * 1024
 _UNCOUNTED = "the write succeeded, but its changes could not be counted"
 
 
-def committed(client: Client, repository: str, made: CommitResult) -> Answer:
+def committed(client: Client, repository: str, made: CommitResult) -> ToolOutput:
     """Returns the tool's result for a new commit: its id and its changed files."""
     files = changed_files(client, repository, "", made.commit_oid, *made.warnings)
     return {"commit": made.commit_oid, "branch_created": made.branch_created, **files}
 
 
-def merged(client: Client, repository: str, branch: str, made: MergeResult) -> Answer:
+def merged(client: Client, repository: str, branch: str, made: MergeResult) -> ToolOutput:
     """Returns the tool's result for a merge: the commit, the outcome and the changed files."""
-    answer: Answer = {"commit": made.commit_oid, "outcome": made.outcome}
+    answer: ToolOutput = {"commit": made.commit_oid, "outcome": made.outcome}
     base = made.commit_oid if made.outcome == "up_to_date" else ""
     if made.outcome == "fast_forward":
         log = client.refs.log(repository, "refs/heads/" + branch.removeprefix("refs/heads/"))
@@ -40,7 +40,7 @@ def merged(client: Client, repository: str, branch: str, made: MergeResult) -> A
     return answer | changed_files(client, repository, base, made.commit_oid, *made.warnings)
 
 
-def changed_files(client: Client, repository: str, base: str, head: str, *known: str) -> Answer:
+def changed_files(client: Client, repository: str, base: str, head: str, *known: str) -> ToolOutput:
     """Builds the part of an MCP tool's result that lists the files changed between the commits
     `base` and `head`, with the warnings in `known` followed by its own.
 
@@ -59,7 +59,7 @@ def changed_files(client: Client, repository: str, base: str, head: str, *known:
     for one in shown:
         path = (one.new_path or one.old_path).decode(errors="backslashreplace")
         old, new = sizes.get(one.old_oid, 0), sizes.get(one.new_oid, 0)
-        row: Answer = {"path": path, "status": one.status, "old_bytes": old, "new_bytes": new}
+        row: ToolOutput = {"path": path, "status": one.status, "old_bytes": old, "new_bytes": new}
         if not (one.binary or one.left_out):
             row |= {"lines_added": one.additions, "lines_removed": one.deletions}
         if one.status == "renamed":

@@ -15,7 +15,7 @@ from pydantic import Field, NonNegativeInt
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
 from quorepo.rpc.cli.mcp.edits import Changes, Choices, new_contents
-from quorepo.rpc.cli.mcp.reports import Answer, changed_files, committed, conflict_lines, merged
+from quorepo.rpc.cli.mcp.reports import ToolOutput, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.content_codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
 from quorepo.rpc.client.synchronous.listing import Listing
@@ -47,7 +47,7 @@ class Reads:
 
     client: Client
 
-    def list_repositories(self, prefix: str = "", page: str = "") -> Answer:
+    def list_repositories(self, prefix: str = "", page: str = "") -> ToolOutput:
         """Lists the repositories that you may read."""
         rows = self.client.repositories.list(prefix, page_size=_PAGE_ROWS)
         answer = _page(rows, page, lambda row: {"path": row.path, "head": row.head})
@@ -55,7 +55,7 @@ class Reads:
             answer["warning"] = f"no path begins with {prefix!r}; a prefix is plain text, as team/"
         return answer
 
-    def list_refs(self, repository: str, prefix: str = "refs/", page: str = "") -> Answer:
+    def list_refs(self, repository: str, prefix: str = "refs/", page: str = "") -> ToolOutput:
         """Lists branches (refs/heads/), tags (refs/tags/) and other refs."""
         rows = self.client.refs.list(repository, prefix, page_size=_PAGE_ROWS)
         answer = _page(rows, page, lambda row: {"name": row.name, "oid": row.oid})
@@ -70,7 +70,7 @@ class Reads:
         revision: str = "HEAD",
         recursive: bool = False,
         page: str = "",
-    ) -> Answer:
+    ) -> ToolOutput:
         """Lists a folder at a branch, tag or commit."""
         rows = self.client.commits.tree(
             repository, revision, path, recursive=recursive, page_size=_PAGE_ROWS
@@ -87,7 +87,7 @@ class Reads:
         offset: NonNegativeInt = 0,
         start_line: NonNegativeInt = 0,
         end_line: NonNegativeInt = 0,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Reads a text file, or its lines from start_line to end_line (by default 100 lines).
 
         Lines count from 1. offset counts bytes from the start of the file.
@@ -113,7 +113,7 @@ class Reads:
         regex: bool = False,
         ignore_case: bool = False,
         offset: Annotated[int, Field(ge=0, le=1_000_000)] = 0,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Finds lines in files. On truncated_by or a limit, narrow the pattern or the paths."""
         found = self.client.commits.search(
             repository,
@@ -125,7 +125,7 @@ class Reads:
             # The API has no cursor. A round number reaches the node's limit without passing it.
             matches_max=(offset // _PAGE_ROWS + 1) * _PAGE_ROWS,
         )
-        items: list[Answer] = []
+        items: list[ToolOutput] = []
         size = 0
         for match in found.matches[offset:]:
             text = _excerpt(match.line, match.column)
@@ -136,7 +136,11 @@ class Reads:
         end = offset + len(items)
         if items and (end < len(found.matches) or found.truncated_by == "matches_max"):
             return {"items": items, "next_offset": end, "truncated_by": ""}
-        answer: Answer = {"items": items, "next_offset": None, "truncated_by": found.truncated_by}
+        answer: ToolOutput = {
+            "items": items,
+            "next_offset": None,
+            "truncated_by": found.truncated_by,
+        }
         if not found.matches:
             if not regex and re.search(r"[\\|*^$\[+]", pattern):
                 answer["warning"] = "the pattern was taken as plain text; see the argument regex"
@@ -152,7 +156,7 @@ class Reads:
         paths: tuple[str, ...] = (),
         page: str = "",
         follow: bool = False,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Lists commits, the newest first; with paths, only those that changed them.
 
         A file's history stops at its last rename, unless you give only that path and set follow.
@@ -174,7 +178,7 @@ class Reads:
         source_repository: str = "",
         from_merge_base: bool = False,
         offset: NonNegativeInt = 0,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Shows the patch from base to head. If head is in a fork, name it as source_repository."""
         warnings: list[str] = []
 
@@ -199,7 +203,7 @@ class Reads:
             return answer
         return answer | self._missing(paths, source_repository or repository, head)
 
-    def _missing(self, paths: tuple[str, ...], repository: str, revision: str) -> Answer:
+    def _missing(self, paths: tuple[str, ...], repository: str, revision: str) -> ToolOutput:
         """Explains an empty result by a path that does not exist. Raises ToolError for a glob."""
         for path in filter(None, paths):
             try:
@@ -220,7 +224,7 @@ class Writes:
     client: Client
     author: Signature
 
-    def fork(self, repository: str, new_path: str, request_id: str | None = None) -> Answer:
+    def fork(self, repository: str, new_path: str, request_id: str | None = None) -> ToolOutput:
         """Copies a repository to a new path."""
         fork = self.client.repositories.fork(repository, new_path, request_id=request_id)
         return {"path": fork.path}
@@ -234,7 +238,7 @@ class Writes:
         start: str = "",
         expected_oid: str | None = None,
         request_id: str | None = None,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Edits, writes or deletes files in one commit. To edit, give old_text and new_text.
 
         A new branch begins at the revision start, or else at HEAD.
@@ -291,7 +295,7 @@ class Writes:
         start: str = "",
         expected_oid: str | None = None,
         request_id: str | None = None,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Commits a patch in the format of git diff. A new branch begins at the revision start.
 
         Hunks need exact counts of lines. For an edit by hand, commit is simpler.
@@ -322,7 +326,7 @@ class Writes:
         accept_protected_files: bool = False,
         expected_oid: str | None = None,
         request_id: str | None = None,
-    ) -> Answer:
+    ) -> ToolOutput:
         """Merges the revision source, also of a fork, into a branch. A conflict changes nothing.
 
         resolutions must cover each conflicting path. Their old_text is a conflict with its markers,
@@ -370,7 +374,7 @@ class Writes:
 
     def undo(
         self, repository: str, branch: str, expected_oid: str, request_id: str | None = None
-    ) -> Answer:
+    ) -> ToolOutput:
         """Takes back a branch's last change, whoever made it, if the branch is at expected_oid.
 
         If that change created the branch, this deletes it. A second undo takes back the first.
@@ -381,7 +385,10 @@ class Writes:
             if change.new_oid == expected_oid:
                 update = RefUpdate(name, change.old_oid, expected_oid)
                 self.client.refs.update(repository, [update], request_id=request_id)
-                answer: Answer = {"commit": change.old_oid, "branch_deleted": not change.old_oid}
+                answer: ToolOutput = {
+                    "commit": change.old_oid,
+                    "branch_deleted": not change.old_oid,
+                }
                 if change.old_oid and expected_oid:
                     answer |= changed_files(self.client, repository, expected_oid, change.old_oid)
                 return answer
@@ -398,12 +405,12 @@ def _resolutions(choices: Choices, read: Callable[[str], bytes]) -> Iterator[Res
         yield Resolution(path, "delete") if text is None else Resolution(path, "content", text)
 
 
-def _page[Row](rows: Listing[Row], token: str, show: Callable[[Row], Answer]) -> Answer:
+def _page[Row](rows: Listing[Row], token: str, show: Callable[[Row], ToolOutput]) -> ToolOutput:
     page = next(rows.pages(token))
     return {"items": [show(row) for row in page.items], "next_page": page.next_token or None}
 
 
-def _line_page(chunks: Iterable[bytes], first: int, last: int, offset: int) -> Answer:
+def _line_page(chunks: Iterable[bytes], first: int, last: int, offset: int) -> ToolOutput:
     """Returns one page of a range of lines, from the file's byte `offset` on.
 
     The page ends with a whole line, unless its first line is longer than a page.
@@ -450,7 +457,7 @@ def _line_page(chunks: Iterable[bytes], first: int, last: int, offset: int) -> A
     return answer | {"start_line": start_line, "end_line": end_line, "total_lines": total_lines}
 
 
-def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:
+def _text_page(chunks: Iterable[bytes], offset: int) -> ToolOutput:
     """Returns one page of a stream. The page ends between two characters."""
     data, skip = b"", offset
     for chunk in chunks:
@@ -460,7 +467,7 @@ def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:
             break
     is_last = len(data) <= _PAGE_BYTES
     text, used = codecs.utf_8_decode(data[:_PAGE_BYTES], "replace", is_last)
-    answer: Answer = {"text": text, "next_offset": None if is_last else offset + used}
+    answer: ToolOutput = {"text": text, "next_offset": None if is_last else offset + used}
     if skip:
         answer["warning"] = f"offset counts bytes, and there are only {offset - skip}"
     if text.encode() != data[:used]:
@@ -468,7 +475,7 @@ def _text_page(chunks: Iterable[bytes], offset: int) -> Answer:
     return answer
 
 
-def _commit(commit: Commit) -> Answer:
+def _commit(commit: Commit) -> ToolOutput:
     return {
         "oid": commit.oid,
         "author": _cut(commit.author.name, 200),

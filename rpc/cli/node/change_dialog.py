@@ -89,7 +89,7 @@ def refuse_impossible(plan: Any) -> None:
         )
 
 
-def carry_out(
+def run_membership_change(
     settings: Settings,
     verb: str,
     request: Any,
@@ -120,7 +120,7 @@ def carry_out(
         again += " --learner"
     # A newcomer without a peer address is known only to the node that it called.
     with api_client(settings, one_node=True) as client:
-        begun = _begun_before(client, request_id)
+        begun = _change_of_request(client, request_id)
         if begun is not None:
             if (begun.kind, begun.node) != (verb, request.node):
                 raise Failure(
@@ -173,7 +173,7 @@ def _safe_step(plan: Any, status: Any) -> str:
     return f"bring back {', '.join(sorted(silent)) or 'the silent nodes'} first"
 
 
-def votes_of(client: Client, node: str) -> set[bool]:
+def voter_flags(client: Client, node: str) -> set[bool]:
     """Returns whether a node votes, for each group; empty if the cluster does not answer."""
     from quorepo import errors
 
@@ -184,7 +184,7 @@ def votes_of(client: Client, node: str) -> set[bool]:
     return {node in found.voters for found in newest.values()}
 
 
-def _begun_before(client: Client, request_id: str | None) -> Any:
+def _change_of_request(client: Client, request_id: str | None) -> Any:
     """Returns the change that this request began, or None. A change has its request's id."""
     from quorepo.v1 import cluster_pb2
 
@@ -230,7 +230,7 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
 
     # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
     if not taken_back and change.kind in ("promote", "demote"):
-        if not (votes := votes_of(client, change.node)):
+        if not (votes := voter_flags(client, change.node)):
             raise Failure(
                 f"{change.kind} {change.node} has ended, but no node says whether it was cancelled",
                 next_step=f"the same command with --request-id {uuid.UUID(hex=change.change_id)}",

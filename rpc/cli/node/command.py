@@ -20,12 +20,12 @@ from quorepo.rpc.cli.common.options import (
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.cli.node.change_dialog import (
-    carry_out,
     change_document,
     plan_document,
     refuse_impossible,
+    run_membership_change,
     show_plan,
-    votes_of,
+    voter_flags,
 )
 from quorepo.rpc.cli.node.clear_disk_error import clear_disk_error
 from quorepo.rpc.cli.node.export import export
@@ -220,7 +220,7 @@ def _member(node: dict[str, Any]) -> str:
 
 
 def _run(settings: Settings, verb: str, request: Any, **how: Any) -> None:
-    document = carry_out(settings, verb, request, **how)
+    document = run_membership_change(settings, verb, request, **how)
     what = f"{verb} {request.node}"
     sentence = f"dry run of {what}: {NOTHING_CHANGED}" if how["dry_run"] else f"done: {what}"
     emit_done(document, settings.output, sentence)
@@ -344,7 +344,7 @@ def cancel(settings: Settings, request_id: str | None) -> None:
     request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id_bytes(request_id))
     with api_client(settings, one_node=True) as client:
         change = client.call(request)
-        promoted = change.kind == "promote" and votes_of(client, change.node) == {True}
+        promoted = change.kind == "promote" and voter_flags(client, change.node) == {True}
     sentence = f"{change.node} is being removed again: quorepo node list"
     if promoted:
         sentence = f"{change.node} was promoted before that: quorepo node list"

@@ -15,7 +15,7 @@ import click
 
 from quorepo.rpc.cli.access.options import minting_options, ref_option
 from quorepo.rpc.cli.access.reports import emit_token
-from quorepo.rpc.cli.common.client import api_client, conclusion_of_lookup, split_message
+from quorepo.rpc.cli.common.client import api_client, conclusion_before_write, split_message
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
@@ -398,7 +398,7 @@ def _explaining_folder(client: Client, path: str) -> Iterator[None]:
 
         raise Failure(
             f"{split_message(error)[0]}: that path is a folder",
-            conclusion=NOTHING_CHANGED if error.request_id else conclusion_of_lookup(),
+            conclusion=NOTHING_CHANGED if error.request_id else conclusion_before_write(),
             next_step="delete its repositories one by one; to list them: "
             f"quorepo repo list --prefix {shlex.quote(folder)}",
         ) from error

@@ -61,7 +61,7 @@ class ArchivedRepository:
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
-    def access_left_behind(
+    def access_lost_at(
         self, new_path: str, kept: Mapping[str, str], moved: Mapping[str, Container[str]]
     ) -> list[str]:
         """Lists the repository's grants, rules and callbacks that would not apply at `new_path`.
@@ -125,7 +125,7 @@ class ArchivedState:
         """Returns every Raft group's archived state, even if the archive lacks some log entries."""
         return [self.group(number) for number in groups_of(self.archive, self.timeline)]
 
-    def whole_group(self, number: int) -> Rebuilt:
+    def complete_group(self, number: int) -> Rebuilt:
         """Returns a Raft group's archived state, but only if the archive lacks none of its log.
 
         Raises ArchiveDamaged if it lacks entries before the moment.
@@ -147,7 +147,7 @@ class ArchivedState:
         A repository needs both its path and its living row. So a creation that the moment cuts in
         two has not happened, and such a deletion has.
         """
-        directory, found = self.whole_group(GROUP_DIRECTORY), []
+        directory, found = self.complete_group(GROUP_DIRECTORY), []
         rows = directory.state.execute(
             "SELECT path, repository_id, group_id FROM paths"
             " WHERE path = :path OR (:is_prefix AND instr(path || '/', :path) = 1)"
@@ -155,7 +155,7 @@ class ArchivedState:
             {"path": path, "is_prefix": is_prefix},
         )
         for name, repository_id, number in rows.fetchall():
-            group = self.whole_group(number)
+            group = self.complete_group(number)
             row = load(group.state, repository_id)
             if row is not None and row.deleted_ms is None:
                 found.append(ArchivedRepository(name, row, group, directory))

@@ -22,7 +22,11 @@ from quorepo.cluster.backup.restore.whole_restore import Order, Report
 from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.members.enrolment import enrol_founder
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, is_temporary_error
-from quorepo.rpc.cli.cluster.takeover_dialog import laxer_lines, lost_line, next_steps
+from quorepo.rpc.cli.cluster.takeover_dialog import (
+    laxer_setting_lines,
+    lost_pushes_line,
+    next_steps,
+)
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import (
     EXIT_REFUSED,
@@ -31,7 +35,7 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_USAGE,
     Failure,
 )
-from quorepo.rpc.cli.common.moments import typed_at
+from quorepo.rpc.cli.common.moments import raw_time_option
 from quorepo.rpc.cli.common.output import emit_done, note, say
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.common.units import size_text
@@ -141,7 +145,7 @@ def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = Fa
     address = node.advertise.peer_address
     return Order(
         wanted=Wanted(archive, tuple(GROUPS), narrowing, _moment(options.at), options.timeline),
-        asked=f"{location} at {typed_at()} in {options.timeline}",
+        asked=f"{location} at {raw_time_option()} in {options.timeline}",
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
@@ -225,7 +229,7 @@ def _summary(report: Report) -> Iterator[str]:
     yield from _some([f"revoked since: {text}" for text in report["revoked"]])
     # An older release may have begun this restore, and written its report.
     yield from _some([f"NOT APPLIED: {text}" for text in report.get("unread_revocations", ())])
-    yield from laxer_lines(report)
+    yield from laxer_setting_lines(report)
     if restricted := report.get("restricted"):
         kept = "withdrawn since: {path} gets the grant {role} for {subject}; it was at {last_path}"
         yield from _some([kept.format_map(one) for one in restricted])
@@ -237,8 +241,8 @@ def _summary(report: Report) -> Iterator[str]:
 
 def _loss(report: Report) -> str:
     if report["known_until"]:
-        return lost_line(report["known_until"], is_whole=report["whole"])
-    line = lost_line(report["at"], is_whole=report["whole"])
+        return lost_pushes_line(report["known_until"], is_whole=report["whole"])
+    line = lost_pushes_line(report["at"], is_whole=report["whole"])
     return f"{line}; timeline {report['timeline']} of the archive keeps it"
 
 

@@ -25,7 +25,7 @@ def check_kept_objects(client: Client, plan: Plan, *, is_one_of_many: bool) -> N
 
     If refs change, that may drop the broken history, so the plan only gets a warning.
     """
-    if not _is_in_doubt(client, plan, is_one_of_many=is_one_of_many):
+    if not _needs_fsck(client, plan, is_one_of_many=is_one_of_many):
         return
 
     try:
@@ -45,7 +45,7 @@ def check_kept_objects(client: Client, plan: Plan, *, is_one_of_many: bool) -> N
     plan.notes.append(f"warning: {finding}; if a clone fails afterwards, {_WAY_OUT}")
 
 
-def _is_in_doubt(client: Client, plan: Plan, *, is_one_of_many: bool) -> bool:
+def _needs_fsck(client: Client, plan: Plan, *, is_one_of_many: bool) -> bool:
     """Returns whether there is a reason for fsck, which takes minutes for a large repository."""
     if plan.live is None or plan.lacking:
         return False

@@ -74,12 +74,12 @@ def restrict(client: Client, plan: Plan, path: str) -> None:
     for subject, role in sorted(plan.restrictions.items()):
         try:
             if why := _lower(client, subject, role, path):
-                plan.leave_out(subject, why)
+                plan.drop_grant(subject, why)
         except errors.NotFound:
             if subject.startswith("@"):  # any group can get a grant, so the copy is gone
                 raise
             client.repositories.get(path)  # raises unless it is the user that is missing
-            plan.leave_out(subject, "there is no such user")
+            plan.drop_grant(subject, "there is no such user")
         except errors.PermissionDenied as error:
             raise Rejected(
                 f"the copy needs the grant {role} for {subject}, which this caller may not set",

@@ -39,7 +39,7 @@ def head_of(live: Repository) -> bytes:
     return live.detached_head_oid.encode() or live.head
 
 
-def lacking_objects(client: Client, path: str, oids: Iterable[str]) -> set[str]:
+def missing_object_ids(client: Client, path: str, oids: Iterable[str]) -> set[str]:
     """Returns the `oids` that the live repository lacks.
 
     No walk is needed: a stored object brings all it refers to (storage/DESIGN.md, invariant 3).

@@ -9,7 +9,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from quorepo import Client
-from quorepo.rpc.cli.restore.live_repository import lacking_objects
+from quorepo.rpc.cli.restore.live_repository import missing_object_ids
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected
@@ -58,7 +58,7 @@ class ObjectPush:
         held = map(bytes.fromhex, set(self._plan.former.refs().values()) - self._plan.lacking)
         tips = reader.roots(held).commits
         unsure = commits_between(reader, reader.roots(self._wants).commits, tips).new
-        lacking = lacking_objects(self._client, self._plan.path, (oid.hex() for oid in unsure))
+        lacking = missing_object_ids(self._client, self._plan.path, (oid.hex() for oid in unsure))
         return (*tips, *(oid for oid in unsure if oid.hex() not in lacking))
 
     def send(self, *, atomic: bool) -> list[RefChange]:

@@ -190,10 +190,10 @@ def _failure(error: QuorepoError | errors.ApiError) -> Failure:
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNKNOWN)
     if is_temporary_error(error) or isinstance(error, errors.Unavailable):
         return Failure(cause, next_step=_RETRY_ADVICE, exit_code=EXIT_UNAVAILABLE)
-    return Failure(cause, next_step=_way_out(error, cause))
+    return Failure(cause, next_step=_advice_after_refusal(error, cause))
 
 
-def _way_out(error: QuorepoError | errors.ApiError, cause: str) -> str:
+def _advice_after_refusal(error: QuorepoError | errors.ApiError, cause: str) -> str:
     """Returns the next step after a refusal. It reads the text, as a push reports no more."""
     if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
         return "a ref moved meanwhile; repeat the command for a new plan"

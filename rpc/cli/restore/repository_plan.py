@@ -19,10 +19,10 @@ from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import (
     head_of,
-    lacking_objects,
     live_lfs_files,
     live_refs,
     live_repository,
+    missing_object_ids,
 )
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import AlreadyExists, Rejected
@@ -53,7 +53,7 @@ class Plan:
     restrictions: dict[str, str] = dataclasses.field(default_factory=dict)
     overrides_rules: bool = False  # the rollback asks the node to pass the rules that protect refs
 
-    def leave_out(self, subject: str, why: str) -> None:
+    def drop_grant(self, subject: str, why: str) -> None:
         """Drops the grant for the user or group `subject` from those that the restore will set, and
         adds a note with the reason `why`.
         """
@@ -136,7 +136,7 @@ def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
     ]
     lacking = {*then.values(), former.detached_head} - {*now.values(), ""}
     if live and live.pack_count:
-        lacking = lacking_objects(client, path, lacking)
+        lacking = missing_object_ids(client, path, lacking)
     key = former.row.repository_id
     has_files = live and lfs_totals(former.group.state, key).files
     files = live_lfs_files(client, path) if has_files else set()

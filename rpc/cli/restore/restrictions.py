@@ -79,7 +79,7 @@ class Restrictions:
         # An old exclusion may name a subject that is such an admin today.
         for subject in sorted(admins.intersection(plan.restrictions)):
             if target.deciding[subject].role == "admin":
-                plan.leave_out(subject, "it is an admin of '/'")
+                plan.drop_grant(subject, "it is an admin of '/'")
 
         self._add_notes(plan, original, opened)
 
@@ -107,7 +107,7 @@ class Restrictions:
 
     def _add_notes(self, plan: Plan, original: _Original, opened: list[Gain]) -> None:
         """Notes the grants and rules that the copy lacks, and the gains that stay unrestricted."""
-        lost = plan.former.access_left_behind(plan.path, plan.restrictions, _moved(plan, original))
+        lost = plan.former.access_lost_at(plan.path, plan.restrictions, _moved(plan, original))
         lost += self._later_rules(plan, original.state, original.path, is_live=original.is_live)
         plan.notes[:0] = [f"not restored: {one}" for one in lost]
 

@@ -135,7 +135,7 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
     ]
     if not found:
         for group in latest.all_groups():
-            latest.whole_group(group.log.group)
+            latest.complete_group(group.log.group)
         raise NotFound(
             f"the archive has no revision {revision} of {path!r}",
             next_step=f"give a time instead; {_IF_RECENT}",
@@ -147,7 +147,7 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
         )
     group, repository_id, index, time_ms = found[0]
     timeline = _timeline_of(group, index)
-    group = latest.at(Moment(index=index - 1), timeline).whole_group(group.log.group)
+    group = latest.at(Moment(index=index - 1), timeline).complete_group(group.log.group)
 
     def is_reached() -> bool:
         now = load(group.state, repository_id)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hmac
 
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.request.rights import Identity
@@ -25,7 +25,7 @@ class DemoLink:
     def __init__(self, users_file: UsersFile, config: NodeConfig) -> None:
         self._users_file = users_file
         self._file = config.auth.tokens_file.with_name(CODE_FILE)
-        self._is_local = stays_here(config.listen.http)
+        self._is_local = is_local_endpoint(config.listen.http)
         self._read_code = ExternalCall("the folder of auth.tokens_file", self._code)
 
     async def holder(self, code: bytes) -> Identity:

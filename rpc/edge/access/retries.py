@@ -31,7 +31,7 @@ from quorepo.rpc.edge.request.origin import Origin, Step, parse_request_id
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.request_digest import is_other_request, is_same_request
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.request_ids import made_at_ms
+from quorepo.rpc.request_ids import request_id_time_ms
 from quorepo.storage.errors import (
     AppliedBefore,
     DamagedState,
@@ -99,7 +99,7 @@ class Retries:
         states, is_earlier = self.reads.states, False
         # The handler reports these errors.
         with contextlib.suppress(InvalidArgument), skipped_if_unavailable():
-            if made_ms := made_at_ms(parse_request_id(request_id).bytes):
+            if made_ms := request_id_time_ms(parse_request_id(request_id).bytes):
                 query = partial(predates_rewind, seen_ms=made_ms, now_ms=int(1000 * time.time()))
                 is_earlier = await states.lookup(GROUP_STORAGE, query)
         if is_earlier:

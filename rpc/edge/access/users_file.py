@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.rpc.common.public_keys import CERTIFICATE, holds_public_key, openssh_line
+from quorepo.rpc.common.public_keys import CERTIFICATE, contains_public_key, openssh_line
 from quorepo.rpc.common.tokens import token_digest
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.request.rights import NAME, ROLES, Identity, Proof, Role
@@ -157,7 +157,7 @@ def ignored_users(path: Path) -> list[str]:
         f"auth.tokens_file: user {user!r} is ignored, because its token is a public key; write "
         f'"{user}" = {{ role = "read", ssh_keys = ["KEY"] }}, which reads all repositories'
         for user, value, _keys in _users(path)
-        if isinstance(value, str) and holds_public_key(value)
+        if isinstance(value, str) and contains_public_key(value)
     ]
 
 
@@ -171,7 +171,7 @@ def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
     tokens: dict[str, str | TokenDigest] = {}
     for user, value, _keys in _users(path):
         if isinstance(value, str):
-            if not holds_public_key(value):  # a node must still start with such a file
+            if not contains_public_key(value):  # a node must still start with such a file
                 tokens[user] = value
         elif "sha256" in value:
             tokens[user] = TokenDigest(bytes.fromhex(value["sha256"]), value["role"])

@@ -21,7 +21,7 @@ from quorepo.cluster.state.levels import (
 )
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED, SNAPSHOTS_GUIDE
 from quorepo.cluster.wrong_disk import next_step as wrong_disk_step
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.common.units import size_text
 from quorepo.rpc.edge.health.fitness_problems import RESTART_ADVICE, fitness_problems
 from quorepo.rpc.edge.health.group_problems import EMPTY_DISK_PHASES, has_working_majority, is_heard
@@ -324,7 +324,7 @@ def _for_a_silent_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStat
 
 
 def _how_to_start(node: cluster_pb2.NodeStatus) -> str:
-    if stays_here(node.grpc_address):
+    if is_local_endpoint(node.grpc_address):
         return f"check {node.name}'s log, and start it if it has stopped"
     if pod := re.match(r"([^.]+)\.[^.]+\.([^.]+)\.svc\.", node.grpc_address):
         return f"kubectl -n {pod[2]} describe pod {pod[1]}; check the pod's log too"

@@ -19,7 +19,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from quorepo.cluster.peer.clients import handshake_failure
 from quorepo.cluster.peer.resolver import Resolver, grpc_target, host_of
 from quorepo.cluster.state.rows import NodeRow
-from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.tls import api_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
@@ -144,7 +144,7 @@ class PeerChannels:
         The caller's token goes along. It never leaves the machine without TLS, and a call that was
         passed on is not passed on again.
         """
-        if self._credentials is None and not stays_here(address):
+        if self._credentials is None and not is_local_endpoint(address):
             raise NoAnswer(
                 grpc.StatusCode.FAILED_PRECONDITION, "tokens are not forwarded without grpc.tls"
             )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
-from quorepo.rpc.common.git_over_ssh import Commands, Sections, read_commands
+from quorepo.rpc.common.git_over_ssh import Commands, RequestSplitter, read_commands
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, Unavailable
@@ -95,7 +95,7 @@ class Client:
         """The limits come from `limits.request_idle_s` and `limits.fetch_request_bytes_max`."""
         self._idle_timeout_s = idle_timeout_s
         self._incoming = Incoming(pieces(streams), idle_timeout_s, on_bytes)
-        self._sections = Sections(request_bytes_max)
+        self._splitter = RequestSplitter(request_bytes_max)
 
     async def section(self, *, or_done: bool = False) -> bytes:
         """Reads pkt-lines up to a flush, or with `or_done` up to `done`; b"" at end of input.
@@ -104,12 +104,12 @@ class Client:
             InvalidArgument: it is too long, no pkt-line, or broken off.
             Unavailable: the client sent nothing for the idle timeout.
         """
-        while (section := self._sections.take(or_done=or_done)) is None:
+        while (section := self._splitter.take(or_done=or_done)) is None:
             if not (piece := await self._incoming.read()):
-                if self._sections.is_begun:
+                if self._splitter.has_partial_request:
                     raise InvalidArgument("protocol error: the request is truncated")
                 return b""
-            self._sections.feed(piece)
+            self._splitter.feed(piece)
         return section
 
     async def fetch_request(self, *, or_done: bool = False) -> bytes:
@@ -129,7 +129,7 @@ class Client:
 
     async def wait(self) -> None:
         """Waits for more input without a timeout, since the client's hooks may take any time."""
-        if not self._sections.is_begun:
+        if not self._splitter.has_partial_request:
             await self._incoming.wait()
 
     async def push(self, commands: bytes) -> Incoming:
@@ -153,7 +153,7 @@ class Client:
         # git closes its side after the pack, but other clients leave it open and await the report.
         is_sha256 = b"object-format=sha256" in announced.capabilities
         end = PackEnd(ObjectFormat.SHA256 if is_sha256 else ObjectFormat.SHA1, _EXTRA_BYTES_MAX)
-        piece = self._sections.take_rest() or await self._incoming.read()
+        piece = self._splitter.take_rest() or await self._incoming.read()
         while piece:
             yield piece
             end.feed(piece)

@@ -12,7 +12,7 @@ from support.grpc_api import Api
 
 from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
+from quorepo.rpc.request_ids import new_request_uuid, request_id_time_ms
 from quorepo.v1 import ref_pb2
 
 
@@ -27,10 +27,10 @@ def test_an_id_tells_when_it_was_made() -> None:
     now_ms = time.time_ns() // 1_000_000
     made = new_request_uuid(now_ms)
     assert (made.version, made.variant) == (7, uuid.RFC_4122)
-    assert made_at_ms(made.bytes) == now_ms
+    assert request_id_time_ms(made.bytes) == now_ms
     assert len({new_request_uuid(now_ms) for _ in range(1000)}) == 1000
-    assert made_at_ms(uuid.uuid4().bytes) is None
-    assert made_at_ms(b"short") is None
+    assert request_id_time_ms(uuid.uuid4().bytes) is None
+    assert request_id_time_ms(b"short") is None
 
 
 def test_a_repeat_is_first_seen_when_the_request_was_made() -> None:

@@ -66,7 +66,7 @@ class Branch:
 
 
 @dataclasses.dataclass(slots=True)
-class Tally:
+class RequestStats:
     """The success and failure counts and the latencies of the pushes, or of the reads, that
     `quorepo cluster check` sends to one server address.
     """
@@ -137,7 +137,7 @@ class StaleReads:
 class Outage:
     """Measures the longest time in which no push succeeded at any of a set of server addresses."""
 
-    def __init__(self, pushes: Sequence[Tally]) -> None:
+    def __init__(self, pushes: Sequence[RequestStats]) -> None:
         self._pushes = pushes
         self.longest_s = 0.0
 

@@ -22,7 +22,7 @@ from quorepo.rpc.cli.cluster.check.protocol import Refused, RequestFailed, excer
 from quorepo.rpc.client.cluster_types import NodeStatus
 from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context
-from quorepo.rpc.common.loopback import is_loopback, stays_here
+from quorepo.rpc.common.loopback import is_local_endpoint, is_loopback
 from quorepo.storage.git.protocol import pktline
 
 Service = Literal["git-upload-pack", "git-receive-pack"]
@@ -82,7 +82,7 @@ def choose_listeners(
                 skipped.append(f"{what}: no address; start the node with listen.{protocol} set")
             elif protocol == "http" and exposes_token(address):
                 skipped.append(f"{what}: {address} would expose the token; set [http.tls]")
-            elif protocol == "grpc" and not has_tls and not stays_here(address):
+            elif protocol == "grpc" and not has_tls and not is_local_endpoint(address):
                 skipped.append(f"{what}: {address} needs TLS; pass --ca-file")
             elif len(names) > 1:
                 listeners.append(Listener(None, protocol, address))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from quorepo.rpc.cli.cluster.check.ledger import Outage, Tally
+from quorepo.rpc.cli.cluster.check.ledger import Outage, RequestStats
 from quorepo.rpc.cli.cluster.check.protocol import WrongData
 from quorepo.rpc.cli.cluster.check.workload import Probe, Workload
 from quorepo.rpc.cli.common.output import print_table, say
@@ -87,8 +87,8 @@ def _count_lost_pushes(
 def _failures(run: Workload) -> Iterator[str]:
     """Yields the failures that count. With a duration, a listener may fail and recover."""
     for one in run.probes:
-        tallies = {"pushes": one.pushes, "reads": one.reads}
-        if failing := [what for what, tally in tallies.items() if tally.is_failing]:
+        stats_by_kind = {"pushes": one.pushes, "reads": one.reads}
+        if failing := [what for what, stats in stats_by_kind.items() if stats.is_failing]:
             yield f"{one.listener}: {' and '.join(failing)} were failing when the check ended"
     working = {one.listener for one in run.probes if one.pushes.ok}
     ssh = [one.pushes for one in run.probes if one.listener.protocol == "ssh"]
@@ -139,19 +139,19 @@ def _row(probe: Probe, lost: int | None) -> dict[str, Any]:
         "node": probe.listener.node,
         "protocol": probe.listener.protocol,
         "address": probe.listener.address,
-        "pushes": {**_tally(probe.pushes), "unknown": probe.pushes.unknown, "lost": lost},
-        "reads": {**_tally(probe.reads), "stale": probe.stale.count()},
+        "pushes": {**_stats_document(probe.pushes), "unknown": probe.pushes.unknown, "lost": lost},
+        "reads": {**_stats_document(probe.reads), "stale": probe.stale.count()},
     }
 
 
-def _tally(tally: Tally) -> dict[str, Any]:
+def _stats_document(stats: RequestStats) -> dict[str, Any]:
     return {
-        "ok": tally.ok,
-        "failed": tally.failed,
-        "p50_ms": tally.percentile_ms(50),
-        "p99_ms": tally.percentile_ms(99),
-        "max_ms": tally.percentile_ms(100),
-        "errors": tally.causes,
+        "ok": stats.ok,
+        "failed": stats.failed,
+        "p50_ms": stats.percentile_ms(50),
+        "p99_ms": stats.percentile_ms(99),
+        "max_ms": stats.percentile_ms(100),
+        "errors": stats.causes,
     }
 
 
@@ -164,11 +164,11 @@ def print_report(report: dict[str, Any]) -> None:
         kind = "large" if "bytes" in row else row["protocol"]
 
         cells = [place, kind]
-        for what, tally in (("push", row["pushes"]), ("read", row["reads"])):
-            total = tally["ok"] + tally["failed"] + tally.get("unknown", 0)
-            cells.append(f"{tally['ok']} of {total}")
-            cells.append(f"{tally['p50_ms']:.0f} / {tally['max_ms']:.0f}" if tally["ok"] else "-")
-            lines += [f"error: {place} ({kind}): {what}: {cause}" for cause in tally["errors"]]
+        for what, stats in (("push", row["pushes"]), ("read", row["reads"])):
+            total = stats["ok"] + stats["failed"] + stats.get("unknown", 0)
+            cells.append(f"{stats['ok']} of {total}")
+            cells.append(f"{stats['p50_ms']:.0f} / {stats['max_ms']:.0f}" if stats["ok"] else "-")
+            lines += [f"error: {place} ({kind}): {what}: {cause}" for cause in stats["errors"]]
         rows.append(cells)
     print_table("", ["through", "kind", "pushes", "p50 / max ms", "reads", "p50 / max ms"], rows)
 

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from quorepo.rpc.cli.cluster.check import protocol
-from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, StaleReads, Tally
+from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, RequestStats, StaleReads
 from quorepo.rpc.cli.cluster.check.listeners import Connector, Listener
 from quorepo.rpc.cli.cluster.check.protocol import Refused, RequestFailed, WrongData
 from quorepo.rpc.cli.common.output import note
@@ -32,7 +32,12 @@ class Probe:
         self, connector: Connector, listener: Listener, branch: Branch, size_bytes: int
     ) -> None:
         self.listener, self.branch, self.size_bytes = listener, branch, size_bytes
-        self.pushes, self.reads, self.stale, self.wrong_reads = Tally(), Tally(), StaleReads(), 0
+        self.pushes, self.reads, self.stale, self.wrong_reads = (
+            RequestStats(),
+            RequestStats(),
+            StaleReads(),
+            0,
+        )
         self._connector = connector
         self._request = b""  # pushes the branch's last commit
         self._fetched: Counter[Branch] = Counter()
@@ -66,7 +71,7 @@ class Probe:
             oid, self._request = protocol.make_push(self.branch.ref, parent, self.size_bytes)
             self.branch.append(oid)
 
-    async def read(self, branches: Sequence[Branch], timeout_s: float, tally: Tally) -> None:
+    async def read(self, branches: Sequence[Branch], timeout_s: float, stats: RequestStats) -> None:
         """Lists the refs at this probe's server address, and fetches and verifies the commits of
         `branches` that it has not fetched before.
         """
@@ -91,9 +96,9 @@ class Probe:
         except RequestFailed as error:
             if isinstance(error, WrongData):
                 self.wrong_reads += 1
-            tally.fail(str(error) if tally is self.reads else f"{self.listener}: {error}")
+            stats.fail(str(error) if stats is self.reads else f"{self.listener}: {error}")
         else:
-            tally.succeed(time.monotonic() - began_s)
+            stats.succeed(time.monotonic() - began_s)
 
 
 class Workload:
@@ -121,7 +126,7 @@ class Workload:
             for number, (one, size_bytes) in enumerate(large_bytes.items())
         ]
         self.outage = Outage([one.pushes for one in self.probes])
-        places: dict[str, list[Tally]] = {}
+        places: dict[str, list[RequestStats]] = {}
         for one in self.probes:
             places.setdefault(one.listener.node or one.listener.address, []).append(one.pushes)
         self.outages = {place: Outage(pushes) for place, pushes in places.items()}

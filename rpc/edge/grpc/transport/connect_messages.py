@@ -193,7 +193,7 @@ class Codec(HttpBody):
 
     def _prepare(self, descriptor: Any, document: dict[str, Any]) -> None:
         """Preserves time zones and checks base64, as protobuf drops zones and bad characters."""
-        api_json.keep_zone(descriptor, document)
+        api_json.fill_utc_offset(descriptor, document)
         for field in descriptor.fields:
             for key in {field.name, field.json_name} & document.keys():
                 if isinstance(value := document[key], list):

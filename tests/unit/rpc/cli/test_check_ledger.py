@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorepo.rpc.cli.cluster.check import protocol
-from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, StaleReads, Tally
+from quorepo.rpc.cli.cluster.check.ledger import Branch, Outage, RequestStats, StaleReads
 from quorepo.rpc.cli.cluster.check.listeners import Listener, choose_listeners
 from quorepo.rpc.cli.cluster.check.report import make_report, print_report
 from quorepo.rpc.cli.cluster.check.workload import Workload
@@ -26,7 +26,10 @@ def test_a_missing_push_is_stale_only_once_it_is_known_to_be_stored():
 
 
 def test_an_outage_lasts_only_while_all_listeners_wait():
-    dead, other = Tally(waiting_since_s=0, is_failing=True), Tally(waiting_since_s=59.9)
+    dead, other = (
+        RequestStats(waiting_since_s=0, is_failing=True),
+        RequestStats(waiting_since_s=59.9),
+    )
     outage = Outage([dead, other])
     outage.update(60)
     assert outage.longest_s == 0

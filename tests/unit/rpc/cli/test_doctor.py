@@ -279,7 +279,7 @@ def test_a_clock_that_is_off(
     demo: DemoLayout, monkeypatch: pytest.MonkeyPatch, skew_s: float, severity: str
 ) -> None:
     monkeypatch.setattr(network, "_skew_s", lambda machine, url: skew_s)
-    other = network.Other("n2", "127.0.0.1:1")
+    other = network.PeerNode("n2", "127.0.0.1:1")
     other.http = "http://127.0.0.1:1"
     machine: Any = None
     (finding,) = network.check_clocks(machine, [other])
@@ -289,7 +289,7 @@ def test_a_clock_that_is_off(
 
 
 def test_another_version(demo: DemoLayout) -> None:
-    other = network.Other("n2", "127.0.0.1:1")
+    other = network.PeerNode("n2", "127.0.0.1:1")
     other.version = "9.9"
     machine: Any = None
     (finding,) = network.check_versions(machine, [other])
@@ -303,7 +303,7 @@ def test_the_level_that_a_node_registers_with_its_version_is_no_other_version() 
         "n2", "n2@1", "a:3", "http://a:1", "a:2", "http://a:4", f"{__version__}+level.{LEVEL}", 0
     )
     machine: Any = None
-    (finding,) = network.check_versions(machine, [network.Other("n2", "127.0.0.1:1", row)])
+    (finding,) = network.check_versions(machine, [network.PeerNode("n2", "127.0.0.1:1", row)])
     assert finding.severity == "ok"
     assert finding.what == f"{__version__}, the same as 1 other node(s)"
 
@@ -322,9 +322,9 @@ def test_the_token_is_sent_to_nobody_who_may_not_have_it(
     file = demo.nodes[0].config
     machine = Machine(load_config(file), file, os.getpid(), TOKEN)
     assert machine.config.grpc.tls is None
-    other = network.Other("n2", peer)
+    other = network.PeerNode("n2", peer)
     other.grpc = f"{host}:{stub.address.rpartition(':')[2]}"
-    (finding,) = network.check_heard(machine, [other])
+    (finding,) = network.check_inbound_links(machine, [other])
     assert bool(stub.requests) == asked, finding
     assert (finding.severity == "skipped") == (not asked), finding
     assert asked or "n2" in finding.next_step
@@ -336,7 +336,7 @@ def test_the_token_is_sent_to_nobody_who_may_not_have_it(
 def test_a_missing_connection_is_blamed_on_a_peer_that_is_too_old(demo, monkeypatch, level, words):
     file = demo.nodes[0].config
     machine = Machine(load_config(file), file, os.getpid(), TOKEN)
-    other = network.Other("n2", "127.0.0.1:1")
+    other = network.PeerNode("n2", "127.0.0.1:1")
     other.grpc, other.level = other.peer, BASE_LEVEL - 1  # as it last registered
 
     client = MagicMock()
@@ -346,7 +346,7 @@ def test_a_missing_connection_is_blamed_on_a_peer_that_is_too_old(demo, monkeypa
         )
     )
     monkeypatch.setattr(network, "_client", client)
-    (finding,) = network.check_heard(machine, [other])
+    (finding,) = network.check_inbound_links(machine, [other])
     assert (finding.severity, words in finding.what) == ("error", True)
 
 
@@ -355,9 +355,9 @@ def test_a_failed_connection_is_not_blamed_on_the_token(demo: DemoLayout) -> Non
     machine = Machine(load_config(file), file, os.getpid(), TOKEN)
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
-        other = network.Other("n2", f"127.0.0.1:{refusing.getsockname()[1]}")
+        other = network.PeerNode("n2", f"127.0.0.1:{refusing.getsockname()[1]}")
         other.grpc = other.peer
-        (finding,) = network.check_heard(machine, [other])
+        (finding,) = network.check_inbound_links(machine, [other])
     assert "connection refused" in finding.what
     assert "token" not in finding.next_step
 

@@ -64,7 +64,9 @@ def seven(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "_RETRY_INTERVAL_S", 0.01)
 
     def shrink(remove):
-        monkeypatch.setattr(module, "carry_out", lambda *given, **_: remove(int(given[2].node[1])))
+        monkeypatch.setattr(
+            module, "run_membership_change", lambda *given, **_: remove(int(given[2].node[1]))
+        )
         return runner(tmp_path, "127.0.0.1:1")(
             "node", "shrink", "--to=3", "--prefix=n", "--yes", "--timeout=0.1"
         )
