@@ -38,17 +38,21 @@ from quorepo.cluster.disk.opening import NodeDisk, founding_configuration
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE, GROUPS
 from quorepo.cluster.last_failure import FailureRecord
 from quorepo.cluster.lfs_copies import LfsCopies
-from quorepo.cluster.members.addresses import announce_address, call_founders, find_moved
+from quorepo.cluster.members.addresses import (
+    announce_address,
+    announce_to_configured_peers,
+    find_moved_members,
+)
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.certificate_watch import CertificateWatch
-from quorepo.cluster.members.cluster_record import keep_filled
+from quorepo.cluster.members.cluster_record import refill_record_forever
 from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
 from quorepo.cluster.members.leader_placement import LeaderPlacement, shared_status
 from quorepo.cluster.members.member_calls import LocalMember, MemberCalls
 from quorepo.cluster.members.member_watch import MemberWatch
 from quorepo.cluster.members.membership import Membership
-from quorepo.cluster.members.registration import first_wait, registration
+from quorepo.cluster.members.registration import level_wait_at_startup, registration
 from quorepo.cluster.members.safeguards import SafeguardWatch
 from quorepo.cluster.members.stall_watch import StallWatch
 from quorepo.cluster.node_report import NodeReport, ReportedParts
@@ -794,7 +798,7 @@ class _Registrar:
 
     async def run(self) -> None:
         """Registers the node, and again after the edge has served if the level waits for that."""
-        wait = first_wait(self._identity, self._boot, holds=self._settings.holds_level)
+        wait = level_wait_at_startup(self._identity, self._boot, holds=self._settings.holds_level)
         await self._register(wait)
         log.info("serving", extra=fields(replica=self._identity.replica_id))
 
@@ -824,12 +828,14 @@ def _start_address_tasks(node: NodeParts, raft: RaftParts, boot: peer_pb2.BootRe
     me = voter(identity.node, identity.replica_id, plan.peer_address)
     spawn(announce_address(raft.host, GROUPS, clients, me, boot), "announce address")
 
-    places = node.formation.places()
-    spawn(find_moved(raft.transport, clients, places), "find moved members")
+    places = node.formation.configured_peers()
+    spawn(find_moved_members(raft.transport, clients, places), "find moved members")
     if plan.record is not None:
-        spawn(keep_filled(plan.record, identity), "keep the record")
+        spawn(refill_record_forever(plan.record, identity), "keep the record")
     if plan.record is not None and plan.expect:
-        calls = call_founders(raft.transport, node.calls.others, clients, places, me.peer_address)
+        calls = announce_to_configured_peers(
+            raft.transport, node.calls.others, clients, places, me.peer_address
+        )
         spawn(calls, "call the founders")
 
 
@@ -933,7 +939,7 @@ def _start_maintenance(
         node.failures.clear_when_resolved(lambda group: host.status(group).applied_index),
         "end the last failure",
     )
-    background.spawn(handshake.disks.keep(), "known disks")
+    background.spawn(handshake.disks.save_periodically(), "known disks")
     if feed is not None:
         background.spawn(feed.run(node.settings.data_dir), "measure the backup")
     for name, work in maintenance.work().items():

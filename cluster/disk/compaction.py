@@ -7,8 +7,9 @@ segment from being deleted. This module decides when to cut; the engine decides 
 the Raft thread, and so is the removal of each segment that is no longer needed.
 
 A *pin* is the oldest entry that somebody still needs: an outgoing snapshot, the backup, or a member
-that is behind. A cut stops at the oldest pin. A member's pin holds only within limits, and never
-against `cut_before`, which erases secrets and frees disk space. That member then gets a snapshot.
+that is behind. Compaction stops at the oldest pin. A member's pin holds only within limits, and
+never against `compact_before`, which erases secrets and frees disk space. That member then gets a
+snapshot.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class Compactor:
         ):
             pass
 
-    async def cut_before(self, group: int, index: int) -> None:
+    async def compact_before(self, group: int, index: int) -> None:
         """Compacts a group's log up to `index`, however short the log is. Pinned entries stay."""
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         if extent.first_index < index:
@@ -131,7 +132,7 @@ class Compactor:
         archived = self._archive_pin(group, extent) if self._archive_pin else None
         async with self._locks[group]:
             durable = await asyncio.to_thread(self._stores[group].sync)
-            # The archive's pin is one entry before what it needs; see `cut_before`.
+            # The archive's pin is one entry before what it needs; see `compact_before`.
             pins = durable, self._pinned_index(group), archived and archived + 1
         return min(pin for pin in pins if pin is not None)
 
@@ -144,7 +145,7 @@ class Compactor:
         for _ in range(2):
             wiped = self._host.run_on(group, lambda raft: raft.log.wipe(index))
             for long_group, first_index in (await asyncio.wrap_future(wiped)).items():
-                await self.cut_before(long_group, first_index)
+                await self.compact_before(long_group, first_index)
 
     def member_pin(self, extent: LogExtent, drop_before: int = 0) -> int | None:
         """Returns the oldest log index to retain for lagging members; None if none is needed or the

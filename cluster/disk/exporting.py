@@ -24,7 +24,7 @@ from pathlib import Path
 
 from dulwich.repo import Repo
 
-from quorepo.cluster.disk.pending import Pending, describe, revocations_first
+from quorepo.cluster.disk.pending import PendingChange, describe, revocations_first
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, locking_data_dir
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.database import finding_damage
@@ -48,7 +48,7 @@ Load = Callable[[log_pb2.PackAddition, Sequence[Path]], str]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Exported:
+class ExportedRepository:
     """The result of exporting one repository. `fault` is empty if the repository is intact."""
 
     path: str
@@ -63,9 +63,9 @@ class Exported:
 class Export:
     """The result of exporting a node's repositories. `faults` concern the disk as a whole."""
 
-    repositories: list[Exported]
+    repositories: list[ExportedRepository]
     faults: list[str]
-    left_out: list[Pending]  # an entry that cannot be applied, and the changes after it
+    left_out: list[PendingChange]  # an entry that cannot be applied, and the changes after it
 
 
 def export_node(
@@ -87,7 +87,7 @@ def export_node(
         # No part of a repository's path ends in ".lock".
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".lock", dir=target)))
         disk = StoppedDisk(data_dir, groups, scratch, stack)
-        exported: list[Exported] = []
+        exported: list[ExportedRepository] = []
         paths = _paths(disk)
         for group in (group for group in groups if group != GROUP_DIRECTORY):
             if (state := disk.state(group)) is None:
@@ -179,7 +179,7 @@ class _Writer:
     verdicts: dict[bytes, str] = dataclasses.field(default_factory=dict)  # forks repeat them
     unloaded: dict[bytes, str] = dataclasses.field(default_factory=dict)  # why, by name
 
-    def write(self, repository: Repository, path: str) -> Exported | None:
+    def write(self, repository: Repository, path: str) -> ExportedRepository | None:
         """Exports one repository. Returns None for a deleted one whose files may be gone."""
         repository_id = repository.repository_id
         query = "SELECT name, oid FROM refs WHERE repository_id = ? ORDER BY name"
@@ -217,7 +217,7 @@ class _Writer:
             faults.append(f"pack {self._lack(lacking[0])}")
         faults.append(self._write_lfs_files(repository_id, folder / "lfs"))
         fault = "; ".join(one for one in faults if one)
-        return Exported(path, repository_id, is_deleted, str(folder), len(refs), fault)
+        return ExportedRepository(path, repository_id, is_deleted, str(folder), len(refs), fault)
 
     def _was_swept(self, deleted: Repository) -> bool:
         if (deleted.purge_ms or 0) > load_position(self.state).log_time_ms:

@@ -24,7 +24,7 @@ PathOf = Callable[[str], str]  # of a repository id; returns anything else as it
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Pending:
+class PendingChange:
     """A change in the log that this disk does not know to be committed."""
 
     index: int
@@ -41,9 +41,9 @@ class Pending:
         return " ".join(filter(None, (self.what, self.repository, *self.refs)))
 
 
-def describe(entry: Entry, path_of: PathOf) -> list[Pending]:
+def describe(entry: Entry, path_of: PathOf) -> list[PendingChange]:
     """Describes each command in a log entry, because each has its own client."""
-    blank = Pending(entry.index, entry.term, entry.time_ms, "", group=entry.group)
+    blank = PendingChange(entry.index, entry.term, entry.time_ms, "", group=entry.group)
     if entry.kind == "noop":
         return []
     if entry.kind == "configuration":
@@ -56,12 +56,12 @@ def describe(entry: Entry, path_of: PathOf) -> list[Pending]:
     return [_described(blank, one, path_of) for one in commands_in(command)]
 
 
-def revocations_first(changes: Iterable[Pending]) -> list[Pending]:
+def revocations_first(changes: Iterable[PendingChange]) -> list[PendingChange]:
     """Sorts changes by group and index, after those that may revoke access."""
     return sorted(changes, key=lambda one: (not one.may_revoke, one.group, one.index))
 
 
-def _described(blank: Pending, command: log_pb2.Command, path_of: PathOf) -> Pending:
+def _described(blank: PendingChange, command: log_pb2.Command, path_of: PathOf) -> PendingChange:
     kind = command.WhichOneof("kind") or "nothing"
     repository_id = getattr(getattr(command, kind, None), "repository_id", "")
     names = (update.name for update in command.transaction.ref_updates)

@@ -48,7 +48,7 @@ class _Links(Protocol):
     def set_address(self, replica_id: str, address: str) -> None: ...
 
 
-async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
+async def find_moved_members(links: _Links, calls: _Finder, places: Sequence[PeerAddress]) -> None:
     """Polls the configured addresses (`places`) for unreachable members forever, and redirects
     their connections when it finds one.
     """
@@ -66,7 +66,7 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
                 links.set_address(found.replica_id, place.address)
 
 
-async def call_founders(
+async def announce_to_configured_peers(
     links: _Links,
     members: Callable[[], Collection[PeerAddress]],
     calls: _Finder,
@@ -91,7 +91,7 @@ async def call_founders(
                 )
 
 
-def living_twin(host: RaftHost, groups: Sequence[int], node: str, replica_id: str) -> str:
+def already_running_error(host: RaftHost, groups: Sequence[int], node: str, replica_id: str) -> str:
     """Returns an error message if the node is already running as another replica, and so must not
     rejoin; otherwise "".
 

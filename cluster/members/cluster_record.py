@@ -34,7 +34,7 @@ _KEEP_INTERVAL_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Founding:
+class FoundingRecord:
     """The id and the first replicas of a cluster, as recorded when it was founded.
 
     A restore or a recovery changes the cluster's id, but not the record.
@@ -53,12 +53,12 @@ class ClusterRecord(Protocol):
 
     ca_pem: bytes  # the record's copy of the CA for clients, as last read; may be empty
 
-    async def read(self) -> Founding | None:
+    async def read(self) -> FoundingRecord | None:
         """Returns the cluster id and the founding replicas that are recorded outside the nodes'
         disks, or None if none are.
         """
 
-    async def fill(self, founding: Founding) -> Founding:
+    async def fill(self, founding: FoundingRecord) -> FoundingRecord:
         """Atomically records the cluster id and the founding replicas outside the nodes' disks,
         unless a cluster is already recorded.
 
@@ -66,7 +66,7 @@ class ClusterRecord(Protocol):
         """
 
 
-async def keep_filled(
+async def refill_record_forever(
     record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
 ) -> None:
     """Writes this cluster's id and founding replicas to their external record, such as a ConfigMap,
@@ -75,7 +75,9 @@ async def keep_filled(
     The cluster may have been restored, or be older than the record.
     """
     assert member.founding is not None
-    own = Founding(member.cluster_id, frozenset(r.replica_id for r in member.founding.replicas))
+    own = FoundingRecord(
+        member.cluster_id, frozenset(r.replica_id for r in member.founding.replicas)
+    )
     last_error = ""
     while True:
         try:

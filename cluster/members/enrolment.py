@@ -26,7 +26,7 @@ from quorepo.cluster.peer.authority import (
 from quorepo.cluster.peer.certificates import (
     EXPIRY_WARNING,
     NODE_LIFETIME,
-    Issued,
+    CertifiedKey,
     certificate_pem,
     extended_authority,
     issue_certificate,
@@ -84,7 +84,7 @@ class TlsFiles:
         finally:
             lock.release()
 
-    def write(self, authority: Issued, key: bytes, certificate_pem: bytes) -> None:
+    def write(self, authority: CertifiedKey, key: bytes, certificate_pem: bytes) -> None:
         """Writes the TLS files durably. The certificate comes last: it shows that all are there."""
         if self.ca_key is not None:
             failpoint("enrolment.before_ca_key")
@@ -124,7 +124,7 @@ def enrol_founder(files: TlsFiles, now: datetime.datetime) -> None:
     log.info("certificates made", extra=fields(node=files.node))
 
 
-def founders_authority(files: TlsFiles, now: datetime.datetime) -> Issued:
+def founders_authority(files: TlsFiles, now: datetime.datetime) -> CertifiedKey:
     """Returns the existing CA, provided by the operator or left by an interrupted start, or else
     creates one.
 
@@ -155,7 +155,7 @@ def enrol_with_secret(files: TlsFiles, secret_file: Path, now: datetime.datetime
     log.info("certificates made from the shared secret", extra=fields(node=files.node))
 
 
-def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> Issued:
+def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime) -> CertifiedKey:
     """Derives the cluster's CA from the bootstrap secret; all founding nodes get the same one.
 
     Raises:
@@ -194,7 +194,7 @@ def _refuse_foreign_ca(files: TlsFiles) -> None:
         )
 
 
-def _issue(files: TlsFiles, authority: Issued, now: datetime.datetime) -> None:
+def _issue(files: TlsFiles, authority: CertifiedKey, now: datetime.datetime) -> None:
     key, pem = own_key(files)
     files.write(authority, pem, sign_node(authority, files.node, key.public_key(), now))
 
@@ -273,7 +273,7 @@ def extend_authority(
 @contextlib.contextmanager
 def _signing(
     files: TlsFiles, command: str, result: str
-) -> Iterator[tuple[Issued, x509.Certificate]]:
+) -> Iterator[tuple[CertifiedKey, x509.Certificate]]:
     """Locks the files, and yields the CA and its certificate. `command` and `result` go into the
     advice for a node without the CA's key."""
     if files.ca_key is None:

@@ -37,7 +37,7 @@ import grpc
 from quorepo.cluster.disk.identity import (
     NodeIdentity,
 )
-from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterRecord, Founding
+from quorepo.cluster.members.cluster_record import FIND_THE_CLUSTER, ClusterRecord, FoundingRecord
 from quorepo.cluster.members.membership_steps import replica_of
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import read_bootstrap_secret
@@ -153,12 +153,12 @@ class Formation:
             boot_nonce=self.identity.boot.nonce,
         )
 
-    def called_from(self, member_address: str) -> None:
+    def remember_caller(self, member_address: str) -> None:
         """Remembers the address of a member that called this node, as another contact for finding
         the cluster.
         """
         caller = PeerAddress("", member_address)
-        if member_address and caller not in (*self._callers, *self.places()):
+        if member_address and caller not in (*self._callers, *self.configured_peers()):
             self._callers = [*self._callers, caller][-_CALLERS_MAX:]
 
     async def shares_secret(self, request: peer_pb2.RejoinRequest) -> bool:
@@ -189,7 +189,7 @@ class Formation:
             if self._plan.bootstrap:
                 await self._begin({self.identity.node: self.describe()})
                 continue
-            answers = await self._ask(self.places())
+            answers = await self._ask(self.configured_peers())
             heard = {**answers, **await self._ask(self._callers)}
             members = {peer: answer for peer, answer in heard.items() if answer.cluster_id}
             if members:
@@ -217,7 +217,7 @@ class Formation:
 
         Until then, or if this node is no founder, logs why it waits and returns an empty dict.
         """
-        silent = sorted(set(self.places()) - answers.keys())
+        silent = sorted(set(self.configured_peers()) - answers.keys())
         by_name = {self.identity.node: self.describe()}
         for peer, answer in answers.items():
             if answer.replica_id == self.identity.replica_id:
@@ -273,7 +273,9 @@ class Formation:
         """Founds the cluster if this node is the first founder by name and no cluster exists yet.
         Otherwise waits a moment."""
         is_first = self.identity.node == min(founders)
-        founding = Founding(str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values()))
+        founding = FoundingRecord(
+            str(uuid.uuid4()), frozenset(f.replica_id for f in founders.values())
+        )
         if self._plan.record is None:
             self._refuse_to_found_again(founders.values())
         elif allowed := await self._consult(self._plan.record, founding, founders, fill=is_first):
@@ -291,11 +293,11 @@ class Formation:
     async def _consult(
         self,
         record: ClusterRecord,
-        wanted: Founding,
+        wanted: FoundingRecord,
         founders: Mapping[str, peer_pb2.IdentifyResponse],
         *,
         fill: bool,
-    ) -> Founding | None:
+    ) -> FoundingRecord | None:
         """Returns the founding that the cluster record allows. With None the node stays up and
         waits, since a member may come back.
 
@@ -357,7 +359,7 @@ class Formation:
                     exit_code=FatalError.EXIT_CONFIG,
                 )
 
-    def places(self) -> list[PeerAddress]:
+    def configured_peers(self) -> list[PeerAddress]:
         """Returns the addresses of the other members from this node's configuration."""
         plan = self._plan
         if plan.peers:
@@ -530,7 +532,7 @@ class Formation:
         self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse]
     ) -> dict[PeerAddress, peer_pb2.IdentifyResponse]:
         """The nodes to ask: the configured nodes, and the nodes that they currently know."""
-        listed = {peer.address for peer in self.places()}
+        listed = {peer.address for peer in self.configured_peers()}
         known = []
         for member in members.values():
             for replica in [*member.members, *member.configuration.replicas]:

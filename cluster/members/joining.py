@@ -23,7 +23,7 @@ from grpc import aio
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.enrolment import TlsFiles, own_key
-from quorepo.cluster.peer.certificates import Credentials, Issued
+from quorepo.cluster.peer.certificates import CertifiedKey, Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, tls_problem
 from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.cluster.raft.durable import DirectoryLock
@@ -98,7 +98,7 @@ async def _enrol(plan: JoinPlan, token: Credentials) -> None:
     if answer.user_tokens and not plan.user_tokens.exists():
         plan.user_tokens.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_durably(plan.user_tokens.resolve(), answer.user_tokens)
-    authority = Issued(answer.ca_pem, answer.ca_key_pem)
+    authority = CertifiedKey(answer.ca_pem, answer.ca_key_pem)
     plan.files.write(authority, pem, answer.certificate_pem)
     log.info("admitted to the cluster", extra=fields(cluster=answer.cluster_id))
 

@@ -19,7 +19,7 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
-from quorepo.cluster.disk.pending import PathOf, Pending, describe
+from quorepo.cluster.disk.pending import PathOf, PendingChange, describe
 from quorepo.cluster.disk.stopped_disk import copy_without_packs
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.histories import EntryStamp, LogSummary
@@ -53,7 +53,7 @@ class GroupSummary:
     last_term: int
     last_time_ms: int  # the leader's clock at the newest entry; what came later is not known
     voters: tuple[str, ...]  # nodes
-    pending: tuple[Pending, ...]
+    pending: tuple[PendingChange, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ def require_one_cluster(survivors: Sequence[Survivor]) -> None:
             )
 
 
-def furthest(survivors: Sequence[Survivor]) -> Survivor:
+def most_up_to_date(survivors: Sequence[Survivor]) -> Survivor:
     """Returns the first surviving node whose log is at least as up to date as all others, in every
     group.
 
@@ -190,7 +190,7 @@ async def inspect_disk(
 
     Raises Rejected, FatalError.
     """
-    identity, begun = _identity(data_dir), Recovering.read(data_dir)
+    identity, begun = _identity(data_dir), RecoveryProgress.read(data_dir)
     if begun and begun.survivor and begun.report is not None:
         return begun.survivor  # the states may already be those of the new cluster
     async with _opened(data_dir, groups, scratch) as disk:
@@ -323,7 +323,7 @@ def _configurations(
 
 
 @dataclasses.dataclass(slots=True)
-class Recovering:
+class RecoveryProgress:
     """The progress of a cluster recovery, saved in the file `recovering` so that it can resume."""
 
     cluster_id: str
@@ -333,7 +333,7 @@ class Recovering:
     report: dict[str, Any] | None = None  # set once the new states are prepared
 
     @classmethod
-    def read(cls, data_dir: Path) -> Recovering | None:
+    def read(cls, data_dir: Path) -> RecoveryProgress | None:
         """Loads the progress of an interrupted cluster recovery from `data_dir`; None if there is
         none.
         """
@@ -364,12 +364,12 @@ class Recovering:
 
 def _stored_survivor(stored: dict[str, Any], data_dir: Path) -> Survivor:
     for group in stored["groups"]:
-        group["pending"] = tuple(Pending(**one) for one in group["pending"])
+        group["pending"] = tuple(PendingChange(**one) for one in group["pending"])
     stored.update(data_dir=data_dir, groups=tuple(GroupSummary(**one) for one in stored["groups"]))
     return Survivor(**stored)
 
 
-def refuse_unfinished(data_dir: Path) -> None:
+def refuse_unfinished_recovery(data_dir: Path) -> None:
     """Raises FatalError (EXIT_CONFIG) if a recovery is unfinished. Called before a node starts."""
     if (data_dir / _RECOVERING).exists():
         raise FatalError(

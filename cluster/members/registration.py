@@ -15,7 +15,7 @@ from quorepo.cluster.state.machine.commands import COMMAND_VERSION
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 
-class Reachable(Protocol):
+class NodeDetails(Protocol):
     """The addresses and the version that a node registers with the cluster."""
 
     @property
@@ -35,7 +35,7 @@ class Reachable(Protocol):
         ...
 
 
-async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Event) -> bool:
+async def wait_until_formed(forming: Coroutine[Any, Any, object], stopping: asyncio.Event) -> bool:
     """Waits until this node belongs to a cluster; False when it is told to stop before."""
     task = asyncio.create_task(forming)
     stopped = asyncio.create_task(stopping.wait())
@@ -49,7 +49,9 @@ async def form_before(forming: Coroutine[Any, Any, object], stopping: asyncio.Ev
     return True
 
 
-def first_wait(identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool) -> Wait:
+def level_wait_at_startup(
+    identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool
+) -> Wait:
     """Returns why, if at all, a starting node keeps the cluster's feature level from rising."""
     founders = identity.founding.replicas if identity.founding else ()
     is_founder = any(one.replica_id == identity.replica_id for one in founders)
@@ -59,7 +61,7 @@ def first_wait(identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool
 
 
 def registration(
-    identity: NodeIdentity, peer_address: str, reached: Reachable, wait: Wait
+    identity: NodeIdentity, peer_address: str, reached: NodeDetails, wait: Wait
 ) -> log_pb2.Command:
     """Builds the command that registers this node. Its request id is new, so the latest wins."""
     return log_pb2.Command(

@@ -121,10 +121,14 @@ class SafeguardWatch:
         """
         while True:
             if (members := others()) is not None:
-                await self.hear(members, await ask() if self.known.incomplete else last_answers())
+                await self.record_statuses(
+                    members, await ask() if self.known.incomplete else last_answers()
+                )
             await next_tick(_FIRST_INTERVAL_S if self.known.incomplete else _INTERVAL_S)
 
-    async def hear(self, others: Collection[str], statuses: Collection[CoreStatus]) -> None:
+    async def record_statuses(
+        self, others: Collection[str], statuses: Collection[CoreStatus]
+    ) -> None:
         """Reads the other members' settings for hidden refs and retention from their statuses, and
         saves them.
         """

@@ -415,7 +415,7 @@ class Sweeper:
             await self._cut_log(group, min(last + 1, pin or last + 1))
         return pin is not None and pin <= last
 
-    async def let_go(
+    async def release_unneeded(
         self, group: int, digests: set[bytes], named: Mapping[bytes, int], scanned: int
     ) -> set[bytes]:
         """Returns those of `digests` that neither the log nor a snapshot needs, and marks them as
@@ -426,7 +426,7 @@ class Sweeper:
         free = digests - named.keys() - self._sent(group)
         found = [_Found("stored", frozenset({one})) for one in free]
         gone = await asyncio.wrap_future(
-            self._host.run_on(group, lambda raft: self._let_go(raft, found, set(), scanned))
+            self._host.run_on(group, lambda raft: self._release_found(raft, found, set(), scanned))
         )
         return {digest for item in gone for digest in item.digests}
 
@@ -446,16 +446,18 @@ class Sweeper:
             functools.partial(_with_other_copies, layout, found),
         )
 
-        def let_go(page: list[_Found], scanned: int) -> Awaitable[list[_Found]]:
+        def release_page(page: list[_Found], scanned: int) -> Awaitable[list[_Found]]:
             return asyncio.wrap_future(
-                self._host.run_on(group, lambda raft: self._let_go(raft, page, elsewhere, scanned))
+                self._host.run_on(
+                    group, lambda raft: self._release_found(raft, page, elsewhere, scanned)
+                )
             )
 
         removed = 0
         for start in range(0, len(found), _PAGE_ITEMS):
             named, scanned = await self.packs_in_log(group, scanned)
             kept.update(named)
-            page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
+            page = await release_page(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
             removed += await asyncio.to_thread(self._remove, layout, page)
         clock = functools.partial(self._aging_time_s, self._times(group)[1])
         return removed + await asyncio.to_thread(sweep_copies, layout.copies, clock)
@@ -567,7 +569,7 @@ class Sweeper:
             named |= await loop.run_in_executor(None, _named_in, records)
             scanned = index_of(records[-1])
 
-    def _let_go(
+    def _release_found(
         self, raft: RaftGroup, found: list[_Found], elsewhere: set[bytes], scanned: int
     ) -> list[_Found]:
         """Checks the log a last time and drops the packs from `DurablePacks`, in one task, so that

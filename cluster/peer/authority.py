@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from quorepo.cluster.peer.certificates import (
-    Issued,
+    CertifiedKey,
     authority_of_key,
     certificate_pem,
     key_pem,
@@ -53,7 +53,7 @@ class BootstrapSecret:
     has_ecdsa_host_key: bool
 
 
-def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
+def load_authority(ca_file: Path, ca_key_file: Path) -> CertifiedKey:
     """Returns the CA whose key `ca_key_file` holds; its certificate is in `ca_file`.
 
     Raises:
@@ -70,7 +70,7 @@ def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
     authorities = read_certificates(ca_file, "ca_file")
     for certificate in sorted(authorities, key=lambda one: one.not_valid_after_utc, reverse=True):
         if _public_der(certificate.public_key()) == public:
-            return Issued(certificate_pem(certificate), pem)
+            return CertifiedKey(certificate_pem(certificate), pem)
     raise ConfigError(
         f"cluster.tls.ca_key_file {str(ca_key_file)!r} is not the key of any CA in "
         f"cluster.tls.ca_file {str(ca_file)!r}"
@@ -110,7 +110,7 @@ def read_bootstrap_secret(path: Path) -> BootstrapSecret:
     return BootstrapSecret(secret, has_ecdsa_host_key=is_current)
 
 
-def authority_of_secret(secret: BootstrapSecret, now: datetime.datetime) -> Issued:
+def authority_of_secret(secret: BootstrapSecret, now: datetime.datetime) -> CertifiedKey:
     """Derives the cluster's CA from a shared secret, so all nodes with it get the same key.
 
     The certificates that two nodes make differ in their dates; each verifies what the other signed,
@@ -128,11 +128,11 @@ def derive_key(secret: bytes, purpose: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def issue_listener_certificate(
-    authority: Issued,
+    authority: CertifiedKey,
     hosts: Iterable[str],
     now: datetime.datetime,
     lifetime: datetime.timedelta = LISTENER_LIFETIME,
-) -> Issued:
+) -> CertifiedKey:
     """Issues a TLS server certificate with a new key, signed by the cluster's CA, for the host
     names and IP addresses that clients connect to.
 
@@ -159,7 +159,7 @@ def issue_listener_certificate(
         now=now,
         lifetime=lifetime,
     )
-    return Issued(certificate, key_pem(key))
+    return CertifiedKey(certificate, key_pem(key))
 
 
 def _public_der(key: object) -> bytes:

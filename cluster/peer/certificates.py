@@ -67,7 +67,7 @@ def node_of_names(dns_names: Iterable[str]) -> str | None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Issued:
+class CertifiedKey:
     """A new certificate and its private key, PEM."""
 
     certificate_pem: bytes
@@ -116,7 +116,7 @@ def warning_period(lifetime: datetime.timedelta) -> datetime.timedelta:
 # ---- making
 
 
-def make_authority(now: datetime.datetime) -> Issued:
+def make_authority(now: datetime.datetime) -> CertifiedKey:
     """Returns a new cluster CA: ECDSA P-256, ten years, signs nodes and no other CAs.
 
     `now` in UTC.
@@ -126,7 +126,7 @@ def make_authority(now: datetime.datetime) -> Issued:
 
 def authority_of_key(
     key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
-) -> Issued:
+) -> CertifiedKey:
     """Creates the self-signed cluster CA for this key; `is_marked` adds a comment
     (SSH_DEFAULTS_MARK) that selects the cluster's SSH host keys and default algorithms.
 
@@ -144,10 +144,10 @@ def authority_of_key(
     if is_marked:
         builder = builder.add_extension(MARK_EXTENSION, critical=False)
         pem += SSH_DEFAULTS_MARK + b"\n"
-    return Issued(certificate_pem(builder.sign(key, hashes.SHA256())), pem)
+    return CertifiedKey(certificate_pem(builder.sign(key, hashes.SHA256())), pem)
 
 
-def extended_authority(authority: Issued, now: datetime.datetime) -> bytes:
+def extended_authority(authority: CertifiedKey, now: datetime.datetime) -> bytes:
     """Signs a CA again for ten years from `now`, and returns it as PEM.
 
     Name and key stay, so the old and the new certificate verify the same signatures. The validity
@@ -170,7 +170,7 @@ def extended_authority(authority: Issued, now: datetime.datetime) -> bytes:
     return certificate_pem(builder.sign(_signing_key(authority), hashes.SHA256()))
 
 
-def _signing_key(authority: Issued) -> ec.EllipticCurvePrivateKey:
+def _signing_key(authority: CertifiedKey) -> ec.EllipticCurvePrivateKey:
     key = serialization.load_pem_private_key(authority.key_pem, password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError("the CA's key is not an ECDSA key")
@@ -178,21 +178,21 @@ def _signing_key(authority: Issued) -> ec.EllipticCurvePrivateKey:
 
 
 def issue_certificate(
-    authority: Issued,
+    authority: CertifiedKey,
     node: str,
     now: datetime.datetime,
     lifetime: datetime.timedelta = NODE_LIFETIME,
-) -> Issued:
+) -> CertifiedKey:
     """Makes a new key for `node`, and a certificate that serves as client and as server.
 
     Raises ValueError when `authority` is not what `make_authority` makes.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    return Issued(sign_node(authority, node, key.public_key(), now, lifetime), key_pem(key))
+    return CertifiedKey(sign_node(authority, node, key.public_key(), now, lifetime), key_pem(key))
 
 
 def sign_node(
-    authority: Issued,
+    authority: CertifiedKey,
     node: str,
     public_key: CertificatePublicKeyTypes,
     now: datetime.datetime,
@@ -212,7 +212,7 @@ def sign_node(
 
 
 def sign_certificate(
-    authority: Issued,
+    authority: CertifiedKey,
     public_key: CertificatePublicKeyTypes,
     *,
     common_name: str,

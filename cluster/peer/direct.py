@@ -37,7 +37,7 @@ _ACCEPT_PAUSE_S: Final = 0.5
 _HANDSHAKES_MAX: Final = 64  # at a time; more callers than that are turned away
 
 
-class Expected:
+class ExpectedConnection:
     """A direct connection that this node awaits from a peer, and the token that it must present."""
 
     def __init__(self, node: str) -> None:
@@ -63,7 +63,7 @@ class DirectConnections:
         self.use_credentials(credentials)
         self._timeout_s = timeout_s
         self._silence_ms = int(1000 * (keepalive.interval_s + keepalive.timeout_s))
-        self._expected: dict[bytes, Expected] = {}
+        self._expected: dict[bytes, ExpectedConnection] = {}
         self._listening: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -99,12 +99,12 @@ class DirectConnections:
             self._spawn(self._accept(listening))
 
     @contextlib.contextmanager
-    def expect(self, node: str) -> Iterator[Expected]:
+    def expect(self, node: str) -> Iterator[ExpectedConnection]:
         """Accepts one connection from `node`, with a fresh token, during the `with` block.
 
         The code that takes the socket closes it.
         """
-        expected = Expected(node)
+        expected = ExpectedConnection(node)
         self._expected[expected.token] = expected
         try:
             yield expected

@@ -46,7 +46,7 @@ class RaftInbox(Protocol):
         """Removes a peer's socket from the Raft thread's poller, and closes it."""
 
 
-class Incoming:
+class IncomingRaftStream:
     """An incoming stream of Raft messages. Only a peer's newest stream delivers messages."""
 
     def __init__(

@@ -22,8 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from google.protobuf.message import DecodeError
 
 from quorepo.cluster.peer.certificates import (
+    CertifiedKey,
     Credentials,
-    Issued,
     certificate_pem,
     key_pem,
     read_private,
@@ -61,7 +61,7 @@ def token_digest(pem: bytes) -> bytes:
 
 
 def make_join_token(
-    authority: Issued, now: datetime.datetime, lifetime: datetime.timedelta
+    authority: CertifiedKey, now: datetime.datetime, lifetime: datetime.timedelta
 ) -> MintedToken:
     """Creates a join token: a key and a client certificate that is valid for at most `lifetime`."""
     key = ec.generate_private_key(ec.SECP256R1())

@@ -26,7 +26,7 @@ from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.raft.journal import LogEntry, term_of
 from quorepo.cluster.raft.messages import AppendEntries, AppendReply
 from quorepo.cluster.raft.reconfiguration import Membership
-from quorepo.cluster.raft.reverts import OtherLog, Reverts, previous_entry
+from quorepo.cluster.raft.reverts import DivergedLog, Reverts, previous_entry
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -37,7 +37,7 @@ _PREFETCH_PACKS_MAX = 64
 
 
 @dataclasses.dataclass(slots=True)
-class HeldBack:
+class HeldBackEntry:
     """A log entry that a follower cannot append yet, because it lacks the entry's packs."""
 
     index: int
@@ -57,7 +57,7 @@ class Appending:
         self._elections = elections
         self._membership = membership
         self._replies: list[tuple[Node, AppendReply]] = []  # wait for the sync
-        self._held_back: HeldBack | None = None
+        self._held_back: HeldBackEntry | None = None
         self._committed_somewhere = 0  # the highest commit index that any leader sent
 
     # ---- taking entries
@@ -139,10 +139,10 @@ class Appending:
 
     def _refuse_other_history(self, node: Node, message: AppendEntries, entry: EntryId) -> None:
         """Refuses an append whose `entry` has other content here. Either may have been
-        acknowledged, so ours is never removed. Raises OtherLog if the cluster has gone on."""
+        acknowledged, so ours is never removed. Raises DivergedLog if the cluster has gone on."""
         engine = self._engine
         if message["term"] > entry.term and message["commit_index"] >= entry.index:
-            raise OtherLog(
+            raise DivergedLog(
                 f"the leader of term {message['term']} has committed another entry {entry.index} "
                 f"of term {entry.term} in group {engine.group}",
                 node.id,
@@ -167,7 +167,7 @@ class Appending:
         known = entries[: commit_index - prev]
         committed_term = engine.log.term_at(commit_index)
         if len(known) == commit_index - prev and term_of(known[-1]) != committed_term:
-            raise OtherLog(
+            raise DivergedLog(
                 f"entry {commit_index} of group {engine.group} is committed with term "
                 f"{committed_term}, but the leader of "
                 f"term {message['term']} has it with term {term_of(known[-1])}",
@@ -209,7 +209,7 @@ class Appending:
             # A command waits for disk space and for its packs, because this node's acknowledgement
             # promises that it has stored them.
             if is_command(data) and engine.space.full():
-                self._held_back = HeldBack(
+                self._held_back = HeldBackEntry(
                     index, payload_of(data), node, engine.now + _FETCH_RETRY_S
                 )
                 break
@@ -246,7 +246,7 @@ class Appending:
         needs = self._missing_packs(index, payload)
         if not needs:
             return True
-        self._held_back = HeldBack(index, payload, node, self._engine.now + _FETCH_RETRY_S)
+        self._held_back = HeldBackEntry(index, payload, node, self._engine.now + _FETCH_RETRY_S)
         self._want(needs, node)
         return False
 

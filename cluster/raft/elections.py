@@ -64,7 +64,7 @@ class Elections:
 
     # ---- what a tick does
 
-    def note_peer_met(self) -> None:
+    def note_accepted_by_peer(self) -> None:
         """Records that a peer has accepted a connection, after checking that this replica's disk
         was not rolled back.
         """

@@ -114,7 +114,7 @@ class Hooks:
     become_leader: Callable[[], None]
     state_changed: Callable[[int, int], None]  # old state, new state
     send_heartbeats: Callable[[], None]
-    hand_over: Callable[[], None]
+    submit_committed: Callable[[], None]
     take_commands: Callable[[], None]
 
 
@@ -359,7 +359,7 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__applyLogEntries(self) -> bool:
         """Hands committed entries to apply. pysyncobj may reapply a failing entry for ever (S5)."""
-        self.hooks.hand_over()
+        self.hooks.submit_committed()
         return False
 
     def _checkCommandsToApply(self) -> None:

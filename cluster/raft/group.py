@@ -169,7 +169,7 @@ class RaftGroup:
             become_leader=self._become_leader,
             state_changed=self._state_changed,
             send_heartbeats=self.replication.send_heartbeats,
-            hand_over=self.commands.hand_over,
+            submit_committed=self.commands.submit_committed,
             take_commands=self.commands.take_commands,
         )
         self.has_read_work = False  # `serve_reads` or a turn has to follow
@@ -262,7 +262,7 @@ class RaftGroup:
         self.engine.now = now
         self.engine.connected.add(node)
         self._connection_changes += 1
-        self.elections.note_peer_met()
+        self.elections.note_accepted_by_peer()
         self.reverts.remind(node)  # a revert breaks the connection, so this comes first afterwards
         self.replication.reprobe(node)
 
@@ -358,7 +358,7 @@ class RaftGroup:
 
     def _hand_over(self) -> None:
         """Ends a turn: hands over the durable entries, and finds when the next turn is due."""
-        self.commands.hand_over()
+        self.commands.submit_committed()
         self._more_due_at = self._find_due()
         self._set_due()
 
@@ -372,7 +372,7 @@ class RaftGroup:
         more = (
             self.commands.has_more_commands
             or (engine.is_leader and self.replication.has_more_to_send)
-            or self.commands.has_more_to_hand_over()
+            or self.commands.has_more_to_submit()
             # A sole voter gets no replies: it needs another turn to commit what it just synced.
             or (
                 engine.is_leader

@@ -312,7 +312,7 @@ class Commands:
 
     # ---- apply
 
-    def hand_over(self) -> None:
+    def submit_committed(self) -> None:
         """Submits the committed, synced entries to the apply thread in order, until its queue is
         full.
 
@@ -367,7 +367,7 @@ class Commands:
             self.hand_over_at = engine.now + _UNAWAITED_S
         return engine.now < self.hand_over_at
 
-    def has_more_to_hand_over(self) -> bool:
+    def has_more_to_submit(self) -> bool:
         """Returns whether more committed entries could be submitted for apply right now."""
         engine = self._engine
         if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:

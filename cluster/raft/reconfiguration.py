@@ -29,7 +29,7 @@ PROMOTION_LAG_ENTRIES_MAX = 256
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Leaving:
+class LeavingReplica:
     """A removed replica that does not know of its removal yet."""
 
     replica: log_pb2.Replica
@@ -43,7 +43,7 @@ class Membership:
     def __init__(self, engine: Engine, replication: Replication) -> None:
         self._engine = engine
         self._replication = replication
-        self._leaving: dict[Node, Leaving] = {}
+        self._leaving: dict[Node, LeavingReplica] = {}
         self._replicas: dict[Node, log_pb2.Replica] = {}  # of the configuration in force
         self.configuration_version = 0  # counts changes of what is in force
         self._read_unapplied()
@@ -84,7 +84,7 @@ class Membership:
             for node in removed.keys() - self._replicas.keys():
                 if node in engine.connected:
                     until = engine.now + _LEAVING_TIMEOUT_S
-                    self._leaving[node] = Leaving(
+                    self._leaving[node] = LeavingReplica(
                         removed[node], engine.history.current_index, until
                     )
         self._set_followers()

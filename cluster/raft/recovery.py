@@ -26,8 +26,8 @@ from quorepo.cluster.raft.log_index import EntryLocation, LogIndex
 from quorepo.cluster.raft.segment import (
     BATCH_BYTES,
     SALT_BYTES,
-    Broken,
     HeaderError,
+    InvalidRecord,
     Kind,
     LogBounds,
     Record,
@@ -216,7 +216,7 @@ def _replay(
     last_batch = 0
     batch: Record | None = None
     for item in scan(data, segment.header, header_bytes):
-        if isinstance(item, Broken):
+        if isinstance(item, InvalidRecord):
             if not is_last or not is_torn(data, segment.header, item):
                 raise damaged(segment.path, item.offset, item.what)
             # A batch that is torn right after its BATCH record has nothing worth keeping.

@@ -44,7 +44,7 @@ class Reverted(WrongLog):
     """
 
 
-class OtherLog(WrongLog):
+class DivergedLog(WrongLog):
     """Raised when a leader contradicts an entry here that may have been acknowledged.
 
     Raft rules that out unless a majority went back in time, or lags and follows a replica that did.

@@ -131,7 +131,7 @@ class Record:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Broken:
+class InvalidRecord:
     """The position and the cause of the first invalid record in a journal segment."""
 
     offset: int
@@ -249,11 +249,11 @@ def decode_record(data: bytes, offset: int, seed: int) -> Record | None:
     return Record(kind, group, index, term, offset, data_bytes)
 
 
-def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Record | Broken]:
+def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Record | InvalidRecord]:
     """Yields the records of a journal file in order, including the BATCH record that begins each
     write.
 
-    Damage ends it with `Broken`.
+    Damage ends it with `InvalidRecord`.
     """
     seed = header.seed
     offset = header_bytes
@@ -264,12 +264,12 @@ def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Reco
         if batch is None and _ends_at(data, offset):
             return  # only zeros follow, which later batches overwrite
         if batch is None:
-            yield Broken(offset, offset, None, "a batch that does not pass its checksum")
+            yield InvalidRecord(offset, offset, None, "a batch that does not pass its checksum")
             return
 
         batch_end = _batch_end(data, batch, header, number)
         if batch_end is None:
-            yield Broken(offset, offset, None, f"a record where batch {number} should begin")
+            yield InvalidRecord(offset, offset, None, f"a record where batch {number} should begin")
             return
         yield batch
 
@@ -277,7 +277,7 @@ def scan(data: bytes, header: SegmentHeader, header_bytes: int) -> Iterator[Reco
         while position < batch_end:
             record = decode_record(data, position, seed)
             if record is None or record.end > batch_end or record.kind == Kind.BATCH:
-                yield Broken(
+                yield InvalidRecord(
                     position, offset, batch_end, "a record that does not pass its checksum"
                 )
                 return
@@ -296,7 +296,7 @@ def _batch_end(data: bytes, record: Record, header: SegmentHeader, number: int) 
     return record.end + int(batch_bytes) if salt == header.salt else None
 
 
-def is_torn(data: bytes, header: SegmentHeader, broken: Broken) -> bool:
+def is_torn(data: bytes, header: SegmentHeader, broken: InvalidRecord) -> bool:
     """Returns whether the invalid record in the last segment is a torn write, from a crash before a
     sync completed.
 
@@ -338,7 +338,7 @@ def _runs_past_end(data: bytes, offset: int) -> bool:
     return data_offset + data_bytes > len(data)
 
 
-def _has_hole(data: bytes, broken: Broken) -> bool:
+def _has_hole(data: bytes, broken: InvalidRecord) -> bool:
     """Whether a sector's part of the batch, at or after the broken record, is all zeros."""
     sector = broken.offset - broken.offset % _SECTOR_BYTES
     # If a batch's length is unknown, its BATCH record alone decides.

@@ -66,7 +66,7 @@ class Outcome(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Draft:
+class SalvagedState:
     """A salvaged copy of a damaged state, with its losses and fixes, for the operator to accept."""
 
     layout: GroupLayout
@@ -93,7 +93,7 @@ class Draft:
 
 
 @contextlib.contextmanager
-def drafted(data_dir: Path) -> Iterator[list[Draft]]:
+def salvaged_states(data_dir: Path) -> Iterator[list[SalvagedState]]:
     """Yields a salvaged copy of each of a stopped node's states that is damaged or that no majority
     has confirmed, and deletes the unused copies after the `with` block.
 
@@ -114,7 +114,7 @@ def drafted(data_dir: Path) -> Iterator[list[Draft]]:
         yield [dataclasses.replace(one, repository_paths=paths) for one in drafts if one.is_needed]
 
 
-def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
+def accept(data_dir: Path, drafts: Sequence[SalvagedState]) -> Path:
     """Installs the salvaged states; the next startup recomputes their checksums.
 
     Returns the folder with the former files.
@@ -140,7 +140,7 @@ def accept(data_dir: Path, drafts: Sequence[Draft]) -> Path:
     return kept
 
 
-def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
+def _draft(layout: GroupLayout, path: Path, journal: Journal) -> SalvagedState | None:
     """Writes a group's draft to `path`. Returns None if the group has no state."""
     if (generation := current_generation(layout)) is None:
         return None
@@ -174,16 +174,16 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> Draft | None:
         outcome = _try_journal(state, journal, is_sound=is_sound)
 
     if is_sound and salvage.head is not None and salvage.head.trust == Trust.CONFIRMED:
-        return Draft(layout, source, path, [], [], outcome, is_needed=False)
+        return SalvagedState(layout, source, path, [], [], outcome, is_needed=False)
 
     # The sums agree with rows that were outvoted, and with any from which they were rebuilt.
     has_new_sums = salvage.head is not None and salvage.head.trust == Trust.UNCONFIRMED
     if damage is not None and (damage.outvoted_by or (has_new_sums and not losses)):
         losses = [*losses, Loss(ANY_TABLE)]
-    return Draft(layout, source, path, losses, fixes, outcome)
+    return SalvagedState(layout, source, path, losses, fixes, outcome)
 
 
-def _with_spare_paths(draft: Draft, drafts: Sequence[Draft]) -> Draft:
+def _with_spare_paths(draft: SalvagedState, drafts: Sequence[SalvagedState]) -> SalvagedState:
     """Gives each living repository a path, if the draft is a directory's that has lost paths."""
     has_lost_paths = any(loss.is_in("paths") for loss in draft.losses)
     if draft.layout.group != GROUP_DIRECTORY or not has_lost_paths:

@@ -13,7 +13,7 @@ import enum
 from collections.abc import Collection
 from typing import NamedTuple
 
-from quorepo.cluster.repair.verdicts import States, is_sound
+from quorepo.cluster.repair.verdicts import States, is_healthy
 from quorepo.internal.v1 import core_pb2
 
 
@@ -67,7 +67,7 @@ def _without_sums(states: States, voters: Collection[str]) -> list[str]:
 def _will_be_source(state: core_pb2.CoreState) -> bool:
     """Returns whether others can copy an undamaged state without the operator's help."""
     # A state that cannot catch up is too old to be a source, however sound it is.
-    return not state.snapshot_error and (is_sound(state) or state.accepted)
+    return not state.snapshot_error and (is_healthy(state) or state.accepted)
 
 
 def _best_first(states: States) -> list[str]:

@@ -191,7 +191,7 @@ class Recounts:
 
         self._had_false_alarm = True
         replica.apply.retry(replica.group)
-        await replica.mark_sound()
+        await replica.mark_intact()
 
     async def _suspend(self) -> None:
         """Serves the failing rows, which a majority shares. The sums stay for a later verdict."""

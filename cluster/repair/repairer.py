@@ -21,7 +21,7 @@ from quorepo.cluster.repair.fetching import stage_snapshot, stop_if_recurring
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.recount import Recounts
 from quorepo.cluster.repair.replica import Replica
-from quorepo.cluster.repair.verdicts import Peer, is_majority, sound_peers
+from quorepo.cluster.repair.verdicts import Peer, healthy_peers, is_majority
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.storage.processes.logs import fields
 
@@ -96,7 +96,7 @@ class Repairer:
         if time.monotonic() < replica.damaged_at + _ANNOUNCE_S:
             return
 
-        sound = sound_peers(peers, replica.group, damage.outvoted_by)
+        sound = healthy_peers(peers, replica.group, damage.outvoted_by)
         sources = [one for one in sound if one.state(replica.group).applied_index >= applied_index]
         replica.lacks_source = not sources and not self._is_catching_up(sound)
         if replica.lacks_source:

@@ -176,7 +176,7 @@ class Replica:
         )
         await self.save()
 
-    async def mark_sound(self) -> None:
+    async def mark_intact(self) -> None:
         """Clears the damage mark after a false alarm, and puts the state back in service."""
         self._forget_damage()
         await self.save()

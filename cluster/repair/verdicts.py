@@ -151,14 +151,14 @@ def _majority_against(
     return []
 
 
-def sound_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str]) -> list[Peer]:
+def healthy_peers(peers: Iterable[Peer], group: int, outvoted_by: Collection[str]) -> list[Peer]:
     """Returns the healthy peers whose snapshot may replace a damaged state, the most up-to-date
     first.
     """
     sound = [
         peer
         for peer in peers
-        if is_sound(peer.state(group)) and (peer.node in outvoted_by or not outvoted_by)
+        if is_healthy(peer.state(group)) and (peer.node in outvoted_by or not outvoted_by)
     ]
     return sorted(sound, key=lambda peer: -peer.state(group).applied_index)
 
@@ -174,7 +174,7 @@ def may_stop_node(node: str, version: str, peers: Sequence[Peer]) -> bool:
         for peer in peers
         if peer.status.phase == NodePhase.SERVING
         and peer.status.version == version
-        and all(is_sound(peer.state(group.group)) for group in peer.status.groups)
+        and all(is_healthy(peer.state(group.group)) for group in peer.status.groups)
     }
     views = [
         {replica.node for replica in group.replicas if replica.votes}
@@ -186,7 +186,7 @@ def may_stop_node(node: str, version: str, peers: Sequence[Peer]) -> bool:
     )
 
 
-def is_sound(state: core_pb2.CoreState) -> bool:
+def is_healthy(state: core_pb2.CoreState) -> bool:
     """Returns whether a majority has confirmed a state's checksum, and it is neither damaged nor
     differs from a peer's.
     """

@@ -28,7 +28,7 @@ from quorepo.cluster.repair.fetching import stage_snapshot, stop_if_recurring
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.record import Damage, read_record, save_record, set_in_service
 from quorepo.cluster.repair.replica import describe_state
-from quorepo.cluster.repair.verdicts import sound_peers
+from quorepo.cluster.repair.verdicts import healthy_peers
 from quorepo.cluster.snapshot.download import SnapshotDownload
 from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.cluster.state.generations import current_generation
@@ -201,7 +201,7 @@ class RepairWithoutRaft:
 
         while True:
             peers = await members.ask()
-            sound = sound_peers(peers, layout.group, record.damage.outvoted_by)
+            sound = healthy_peers(peers, layout.group, record.damage.outvoted_by)
             sources = [one for one in sound if one.state(layout.group).applied_index >= first_index]
             progress.lacks_source = not sources
             if not sources:

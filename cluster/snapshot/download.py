@@ -55,7 +55,7 @@ _SMALL_PER_FETCH = 16  # so many small packs count as one for `snapshot_fetches_
 _BATCH_BYTES = 1024 * 1024
 
 
-class Downloaded(NamedTuple):
+class DownloadedSnapshot(NamedTuple):
     """A snapshot that is ready to be installed."""
 
     staged: StagedSnapshot
@@ -107,7 +107,7 @@ class SnapshotDownload:
     @contextlib.asynccontextmanager
     async def staged(
         self, group: int, sources: Sequence[PeerAddress], index_min: int
-    ) -> AsyncIterator[Downloaded]:
+    ) -> AsyncIterator[DownloadedSnapshot]:
         """Downloads a snapshot at `index_min` or later from the first peer in `sources`, and its
         packs from any of them, and yields it ready to install.
 
@@ -146,7 +146,7 @@ class SnapshotDownload:
             packs = await self._in_thread(staged.distinct_packs)
             self._wanted[group] = frozenset(pack.digest for pack in packs)
             lost = await self._fetch_packs(group, sources, packs, pace)
-            yield Downloaded(staged, packs, lost)
+            yield DownloadedSnapshot(staged, packs, lost)
 
     async def _check_space(self, size_bytes: int) -> None:
         """Raises StorageFull, or Unavailable if evictions do not free the space."""

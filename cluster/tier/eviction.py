@@ -255,7 +255,8 @@ class Evictor:
             paths = [disk.layout.lfs_path(unit) for unit in idle if isinstance(unit, bytes)]
             inodes = dict(await asyncio.to_thread(with_inodes, *paths))
             why_named = "the log still needs a file, for the backup or for a lagging node"
-            evict_only(await self._sweeper.let_go(disk.group, names, *journal), why_named)  # E2
+            unneeded = await self._sweeper.release_unneeded(disk.group, names, *journal)  # E2
+            evict_only(unneeded, why_named)
             evicted = await disk.disk_threads.write(self._unlink, idle, names, inodes)
         for name in names:
             self._verified.pop(name, None)

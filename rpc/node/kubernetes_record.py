@@ -9,7 +9,7 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from quorepo.cluster.members.cluster_record import Founding
+from quorepo.cluster.members.cluster_record import FoundingRecord
 from quorepo.rpc.common import kubernetes
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.external_calls import ExternalCall, call_external
@@ -33,11 +33,11 @@ class KubernetesRecord:
         self.ca_pem = b""
         self._reading = ExternalCall(_SUBJECT, self._get)
 
-    async def read(self) -> Founding | None:
+    async def read(self) -> FoundingRecord | None:
         """Returns the cluster that the ConfigMap records, or None if it is empty."""
         return _founding_in(await self._reading.run())
 
-    async def fill(self, founding: Founding) -> Founding:
+    async def fill(self, founding: FoundingRecord) -> FoundingRecord:
         """Records the cluster unless one is already recorded; returns the recorded one."""
         return await call_external(_SUBJECT, lambda: self._fill(founding))
 
@@ -48,7 +48,7 @@ class KubernetesRecord:
         self.ca_pem = (found.get("data") or {}).get("ca.pem", "").encode()
         return found
 
-    def _fill(self, founding: Founding) -> Founding:
+    def _fill(self, founding: FoundingRecord) -> FoundingRecord:
         found = self._get()
         if (recorded := _founding_in(found)) is not None:
             return recorded
@@ -70,9 +70,9 @@ class KubernetesRecord:
         return recorded
 
 
-def _founding_in(config_map: dict[str, Any]) -> Founding | None:
+def _founding_in(config_map: dict[str, Any]) -> FoundingRecord | None:
     """Reads the founding record; None only if empty, so a wrong ConfigMap is never overwritten."""
     data = config_map.get("data") or {}
     if not data and not config_map.get("binaryData"):
         return None
-    return Founding(data.get("cluster-id", ""), frozenset(data.get("founders", "").split()))
+    return FoundingRecord(data.get("cluster-id", ""), frozenset(data.get("founders", "").split()))

@@ -22,7 +22,7 @@ from support import node_logs
 from support.demo import DemoNode
 from support.fake_time import FakeClock
 
-from quorepo.cluster.peer.certificates import Issued, extended_authority
+from quorepo.cluster.peer.certificates import CertifiedKey, extended_authority
 from quorepo.rpc.cli.demo import demo_folder
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, Program
@@ -106,7 +106,9 @@ class FixtureDemo(MixedDemo):
         """Extends the CA and issues new certificates, as the operator would have done by now."""
         secrets = self.directory / "secrets"
         now = datetime.datetime.now(datetime.UTC)
-        authority = Issued((secrets / "ca.pem").read_bytes(), (secrets / "ca.key").read_bytes())
+        authority = CertifiedKey(
+            (secrets / "ca.pem").read_bytes(), (secrets / "ca.key").read_bytes()
+        )
         (secrets / "ca.pem").write_bytes(extended_authority(authority, now))
         demo_folder.provide_certificates(secrets, list(self.nodes), now)
 

@@ -136,7 +136,7 @@ MUTATIONS: dict[str, Change] = {
     "leader counts itself before its sync": _leader_syncs_late,
     "applies what is not durable here": source(
         _Commands,
-        "hand_over",
+        "submit_committed",
         "min(engine.commit_index, engine.log.durable_index)",
         "engine.commit_index",
     ),
@@ -333,7 +333,7 @@ MUTATIONS: dict[str, Change] = {
         "if engine.is_leader or engine.installing:",
     ),
     "entries handed over while the state is switched": source(
-        _Commands, "hand_over", "nothing = engine.installing or", "nothing ="
+        _Commands, "submit_committed", "nothing = engine.installing or", "nothing ="
     ),
     "entries taken while the state is switched": source(
         _Appending, "on_append_entries", "if engine.installing:", "if False:"
@@ -436,10 +436,10 @@ MUTATIONS |= {
         _Evictor, "_evict", "await asyncio.to_thread(disk.sync_state)", "pass"
     ),
     "tier E2: evicts a pack of the journal": source(
-        sweep.Sweeper, "let_go", "digests - named.keys()", "digests"
+        sweep.Sweeper, "release_unneeded", "digests - named.keys()", "digests"
     ),
     "tier E2: evicts a pack of a snapshot": source(
-        sweep.Sweeper, "let_go", " - self._sent(group)", ""
+        sweep.Sweeper, "release_unneeded", " - self._sent(group)", ""
     ),
     "tier E3: evicts despite a lease": source(
         _Evictor, "_evict", " if not disk.leases.is_used(unit)", ""

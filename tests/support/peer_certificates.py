@@ -11,8 +11,8 @@ import tempfile
 from cryptography import x509
 
 from quorepo.cluster.peer.certificates import (
+    CertifiedKey,
     Credentials,
-    Issued,
     issue_certificate,
     make_authority,
 )
@@ -23,7 +23,7 @@ def now() -> datetime.datetime:
 
 
 @functools.cache
-def authority(cluster: str = "") -> Issued:
+def authority(cluster: str = "") -> CertifiedKey:
     """The CA of a cluster, by a name that only the tests know."""
     return make_authority(now())
 

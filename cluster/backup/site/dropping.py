@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
-from quorepo.cluster.disk.pending import Pending, revocations_first
+from quorepo.cluster.disk.pending import PendingChange, revocations_first
 from quorepo.cluster.members.lost_majority import Survivor
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
@@ -92,11 +92,11 @@ def applied_in_archive(
     )
 
 
-def dropped_changes(cuts: Cuts, survivors: Sequence[Survivor]) -> list[Pending]:
+def dropped_changes(cuts: Cuts, survivors: Sequence[Survivor]) -> list[PendingChange]:
     """Lists the changes that a recovery loses by truncating each group's log at its index in
     `cuts`, including those that only other surviving nodes have.
     """
-    changes: dict[tuple[int, int, int, str], Pending] = {}
+    changes: dict[tuple[int, int, int, str], PendingChange] = {}
     for survivor in survivors:
         for summary in survivor.groups:
             if _has_failing_entry(survivor, summary.group, cuts, survivors[0]):
@@ -126,7 +126,7 @@ def _has_failing_entry(survivor: Survivor, group: int, cuts: Cuts, first: Surviv
     return survivor.trails[group].marks.get(cuts[group]) == first.trails[group].marks[cuts[group]]
 
 
-def keep_journal(survivor: Survivor, dropped: Sequence[Pending]) -> Path:
+def keep_journal(survivor: Survivor, dropped: Sequence[PendingChange]) -> Path:
     """Saves a copy of a stopped node's journal, and a list of the changes that a recovery drops
     from it, and returns their folder.
 

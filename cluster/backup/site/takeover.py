@@ -49,7 +49,12 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.histories import Relation
-from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states, furthest
+from quorepo.cluster.members.lost_majority import (
+    RecoveryProgress,
+    Survivor,
+    copy_states,
+    most_up_to_date,
+)
 from quorepo.cluster.members.safeguards import read_safeguards
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.machine.lookups.access import paths_of
@@ -115,9 +120,9 @@ class Takeover:
         self._groups = [one.group for one in survivor.groups]
         self._scratch = self._data_dir / "recovery"
         self._me = voter(survivor.node, survivor.replica_id, settings.peer_address)
-        begun = Recovering.read(self._data_dir)
+        begun = RecoveryProgress.read(self._data_dir)
         self._is_retry = begun is not None
-        self._record = begun or Recovering(str(uuid.uuid4()), survivor.cluster_id)
+        self._record = begun or RecoveryProgress(str(uuid.uuid4()), survivor.cluster_id)
         self._record.survivor = survivor
         self._archive: Archive | None = None
         self.logs: dict[int, ArchivedLog] = {}  # of the old timeline, if they are to be read
@@ -200,7 +205,7 @@ class Takeover:
         disagreements = [Disagreement.from_report(one) for one in report["disagreements"]]
         different = {one.data_dir for one in different_from_first(self._survivors, disagreements)}
         survivors = dropping.without_dropped(_cuts(report), self._survivors)
-        best = furthest([one for one in survivors if one.data_dir not in different])
+        best = most_up_to_date([one for one in survivors if one.data_dir not in different])
         return next(one for one in self._survivors if one.data_dir == best.data_dir)
 
     def _compare(self) -> list[Disagreement]:
@@ -250,7 +255,7 @@ class Takeover:
             supersede(self._archive, timeline, say, self._settings.lease_s)
         except ArchiveUnavailable, ArchiveUnusable:
             if not self._is_retry:
-                Recovering.remove(self._data_dir)  # nothing is claimed, so the node may start
+                RecoveryProgress.remove(self._data_dir)  # nothing is claimed, so the node may start
             raise
 
     def complete(self, committed: Committed, *, must_be_whole: bool = False) -> Report:
@@ -435,7 +440,7 @@ class Takeover:
         (data_dir / WRONG_DISK_FILE).unlink(missing_ok=True)  # the new cluster counts on this disk
         _remove(self._scratch)
         failpoint("recover.before_end")
-        Recovering.remove(data_dir)
+        RecoveryProgress.remove(data_dir)
 
 
 def _cuts(report: Report) -> dropping.Cuts:

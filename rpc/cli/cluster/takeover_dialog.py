@@ -210,14 +210,14 @@ def _disagreement_line(found: dict[str, Any]) -> str:
 
 
 def _dropped_lines(report: Report) -> list[str]:
-    from quorepo.cluster.disk.pending import Pending
+    from quorepo.cluster.disk.pending import PendingChange
 
     lines = [
         f"entry {one['index']} of group {one['group']} ({one['kind']}) cannot be applied "
         f"({one['cause']}), so that log ends before it"
         for one in report["failing"]
     ]
-    for change in (Pending(**one) for one in report["dropped"]):
+    for change in (PendingChange(**one) for one in report["dropped"]):
         label = "DROPPED, though it may revoke access" if change.may_revoke else "DROPPED"
         where = f"entry {change.index} of group {change.group}, {iso_time(change.time_ms)}"
         lines.append(f"{label}: {where}: {change}")

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from quorepo.cluster.peer.certificates import (
     EXPIRY_WARNING,
-    Issued,
+    CertifiedKey,
     issue_certificate,
     load_credentials,
     make_authority,
@@ -428,7 +428,7 @@ def provide_certificates(folder: Path, nodes: Sequence[str], now: datetime.datet
         return
     certificate, key = folder / "ca.pem", folder / "ca.key"
     if certificate.exists() and key.exists():
-        authority = Issued(certificate.read_bytes(), key.read_bytes())
+        authority = CertifiedKey(certificate.read_bytes(), key.read_bytes())
         if _issue(folder, authority, lacking, now):
             return
     authority = make_authority(now)
@@ -436,7 +436,9 @@ def provide_certificates(folder: Path, nodes: Sequence[str], now: datetime.datet
     _issue(folder, authority, nodes, now)
 
 
-def _issue(folder: Path, authority: Issued, nodes: Sequence[str], now: datetime.datetime) -> bool:
+def _issue(
+    folder: Path, authority: CertifiedKey, nodes: Sequence[str], now: datetime.datetime
+) -> bool:
     """Writes the nodes' certificates; returns False if the CA is damaged or expiring."""
     for node in nodes:
         try:
@@ -457,6 +459,6 @@ def _usable(folder: Path, node: str, now: datetime.datetime) -> bool:
         return False
 
 
-def _write(certificate: Path, key: Path, issued: Issued) -> None:
+def _write(certificate: Path, key: Path, issued: CertifiedKey) -> None:
     write_durably(key, issued.key_pem, 0o600)
     write_durably(certificate, issued.certificate_pem, 0o600)

@@ -89,13 +89,13 @@ def _accept_states(data_dir: Path, config: str, *, yes: bool, loses_access: bool
     import sqlite3
 
     from quorepo.cluster.disk.stopped_disk import locking_data_dir
-    from quorepo.cluster.repair.acceptance import REPORT_FILE, accept, drafted
+    from quorepo.cluster.repair.acceptance import REPORT_FILE, accept, salvaged_states
     from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
     from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
     again = f"quorepo node clear-disk-error --config {shlex.quote(config)} --accept-state --yes"
     try:
-        with locking_data_dir(data_dir), drafted(data_dir) as drafts:
+        with locking_data_dir(data_dir), salvaged_states(data_dir) as drafts:
             if not drafts:
                 return "nothing to accept: the states pass all checks; start the node"
 

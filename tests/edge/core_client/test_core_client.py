@@ -17,7 +17,7 @@ from support.edge import edge_config
 
 from quorepo.cluster.core_calls import serve_calls
 from quorepo.cluster.core_service import _refuse, _response, serve_edge
-from quorepo.cluster.proposals import Answer
+from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.repair.record import set_in_service
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
@@ -47,7 +47,7 @@ APPLIED = core_pb2.ProposeResponse(
     outcome=core_pb2.OUTCOME_APPLIED,
     result=log_pb2.Result(path=log_pb2.PathResult(path="a", repository_id="b")),
 )
-NO_LEADER = _response(Answer(Outcome.NOT_APPLIED, reason="no-leader"))
+NO_LEADER = _response(WriteOutcome(Outcome.NOT_APPLIED, reason="no-leader"))
 
 
 class ScriptedCore(core_pb2_grpc.CoreServicer):
@@ -243,7 +243,7 @@ async def test_a_rejection_is_the_error_it_stands_for(
 
 
 async def test_a_command_too_large_for_the_log_is_a_limit(socket_path: Path) -> None:
-    too_large = _response(Answer(Outcome.NOT_APPLIED, reason="too-large"))
+    too_large = _response(WriteOutcome(Outcome.NOT_APPLIED, reason="too-large"))
     _core, error = await propose(socket_path, too_large)
     assert type(error) is LimitExceeded
 
@@ -251,7 +251,7 @@ async def test_a_command_too_large_for_the_log_is_a_limit(socket_path: Path) -> 
 @pytest.mark.parametrize("text", ["level: any words", "refused: any words", "any words"])
 @pytest.mark.parametrize(("needs_level", "kind"), [(True, MembersTooOld), (False, Unavailable)])
 async def test_the_words_of_the_core_do_not_choose_the_error(socket_path, text, needs_level, kind):
-    answer = Answer(Outcome.NOT_APPLIED, reason=text, needs_level=needs_level)
+    answer = WriteOutcome(Outcome.NOT_APPLIED, reason=text, needs_level=needs_level)
     _core, error = await propose(socket_path, _response(answer), timeout_s=30)
     assert type(error) is kind
     assert error.message.startswith(text)

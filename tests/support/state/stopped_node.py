@@ -96,7 +96,7 @@ class StoppedNode:
     def accept(self):
         """Accepts the states, applies the rest of the journal, and returns the fixes' lines."""
         self.write_journal()
-        with acceptance.drafted(self.folder) as drafts:
+        with acceptance.salvaged_states(self.folder) as drafts:
             acceptance.accept(self.folder, drafts)
         self.apply()
         return "\n".join(str(fix) for draft in drafts for fix in draft.fixes)

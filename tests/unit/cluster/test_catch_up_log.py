@@ -193,7 +193,7 @@ def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path, caplog):
     assert has_secret()
     caplog.set_level(logging.INFO, compaction.log.name)
     for node in site.others:
-        asyncio.run(site.compactor(node).cut_before(1, index))
+        asyncio.run(site.compactor(node).compact_before(1, index))
         asyncio.run(site.compactor(node).wipe_before(1, index))
     site.compact()
     assert not has_secret()
@@ -219,7 +219,7 @@ def test_a_sweep_of_older_entries_spares_what_a_member_lacks(site, caplog):
     caplog.set_level(logging.INFO, compaction.log.name)
     site.miss(20)
     for node in site.others:
-        asyncio.run(site.compactor(node).cut_before(1, 3))
+        asyncio.run(site.compactor(node).compact_before(1, 3))
         assert 3 <= node.group(1).log.first_index <= site.away.group(1).log.last_index
     assert "past a member" not in caplog.text
 
@@ -236,7 +236,7 @@ def test_the_log_keeps_what_the_backup_needs_and_a_pinned_log_syncs_no_state(sit
 
 def test_compaction_to_free_files_drops_only_archived_entries(site):
     def first_index_with(pin):
-        asyncio.run(site.compactor(node, archive_pin=lambda *_: pin).cut_before(1, 10))
+        asyncio.run(site.compactor(node, archive_pin=lambda *_: pin).compact_before(1, 10))
         return node.group(1).log.first_index
 
     site.write(20)
@@ -248,7 +248,7 @@ def test_compaction_to_free_files_drops_only_archived_entries(site):
 def test_repeated_compaction_drops_no_more_entries(site):
     site.write(20)
     node = site.others[0]
-    asyncio.run(site.compactor(node).cut_before(1, 1))
+    asyncio.run(site.compactor(node).compact_before(1, 1))
     assert (node.group(1).log.first_index, site.state_syncs) == (1, 0)
 
 

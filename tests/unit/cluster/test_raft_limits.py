@@ -431,7 +431,7 @@ def test_a_wipe_takes_dropped_entries_off_the_disk_and_keeps_the_others(tmp_path
         return any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.segment"))
 
     async def wipe():
-        await replica.compactor.cut_before(GROUP, index)
+        await replica.compactor.compact_before(GROUP, index)
         await replica.compactor.wipe_before(GROUP, index)
         await replica.compactor.compact_due()
 

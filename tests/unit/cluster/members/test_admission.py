@@ -15,11 +15,11 @@ from prometheus_client import CollectorRegistry
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.members.addresses import living_twin, move_replica
+from quorepo.cluster.members.addresses import already_running_error, move_replica
 from quorepo.cluster.members.admission import Admission, AuthorityFiles
 from quorepo.cluster.peer.certificates import load_credentials
 from quorepo.cluster.peer.join_token import read_join_token
-from quorepo.cluster.proposals import Answer
+from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
@@ -44,10 +44,12 @@ class Driver:
         self.outcome = Outcome.APPLIED
         self.result = log_pb2.Result(node=log_pb2.NodeResult(name="n4"))
 
-    async def propose_own(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
+    async def propose_own(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> WriteOutcome:
         assert group == 0
         self.commands.append(command)
-        return Answer(self.outcome, self.result, reason="no leader")
+        return WriteOutcome(self.outcome, self.result, reason="no leader")
 
 
 class Member:
@@ -276,10 +278,12 @@ class Replica:
 
 def test_a_node_that_runs_is_not_replaced_by_a_machine_with_its_certificate() -> None:
     host: Any = Host("leader", Replica("n2@d1", connected=True))
-    assert "is already running, as replica 'n2@d1'" in living_twin(host, [0], "n2", "n2@d2")
-    assert not living_twin(host, [0], "n2", "n2@d1")
+    assert "is already running, as replica 'n2@d1'" in already_running_error(
+        host, [0], "n2", "n2@d2"
+    )
+    assert not already_running_error(host, [0], "n2", "n2@d1")
     host = Host("leader", Replica("n2@d1", connected=False))
-    assert not living_twin(host, [0], "n2", "n2@d2")
+    assert not already_running_error(host, [0], "n2", "n2@d2")
 
 
 async def test_only_the_leader_changes_an_address() -> None:

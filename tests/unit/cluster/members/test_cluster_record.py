@@ -19,7 +19,7 @@ from quorepo.cluster.disk.identity import (
     NodeIdentity,
 )
 from quorepo.cluster.members import formation
-from quorepo.cluster.members.cluster_record import Founding, keep_filled
+from quorepo.cluster.members.cluster_record import FoundingRecord, refill_record_forever
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.node.kubernetes_record import KubernetesRecord
@@ -80,7 +80,7 @@ async def test_three_lost_volumes_beside_two_silent_members(pods: Pods, api: Api
     assert "quorepo cluster recover" in caplog.text
     assert api.objects[RECORD] == filled
     pods.start("n4")
-    pods.machines.running["n1"].called_from("x:1")
+    pods.machines.running["n1"].remember_caller("x:1")
     await pods.machines.waits("n1", NodePhase.WAITS_FOR_REPLACE)
 
 
@@ -145,8 +145,8 @@ async def test_empty_founders_join_a_restored_node(pods: Pods, api: Api, tmp_pat
 
 async def test_the_first_writer_wins(pods: Pods, api: Api) -> None:
     api.before_update = lambda: api.put(RECORD, data={"cluster-id": "other", "founders": "n1@0"})
-    recorded = await pods.record.fill(Founding("mine", frozenset({"n1@1"})))
-    assert recorded == Founding("other", frozenset({"n1@0"}))
+    recorded = await pods.record.fill(FoundingRecord("mine", frozenset({"n1@1"})))
+    assert recorded == FoundingRecord("other", frozenset({"n1@0"}))
     api.put(RECORD)
     api.before_update = lambda: api.put(RECORD)
     with pytest.raises(Unavailable, match="changed while"):
@@ -163,7 +163,7 @@ async def test_another_config_map_is_not_overwritten(pods: Pods, api: Api) -> No
 async def test_a_member_fills_a_record_that_was_made_again(pods: Pods, api: Api, caplog) -> None:
     member, *_ = await asyncio.gather(*pods.start(*ADDRESSES))
     before = api.objects.pop(RECORD)["data"]
-    keeper = asyncio.create_task(keep_filled(pods.record, member, 0.01))
+    keeper = asyncio.create_task(refill_record_forever(pods.record, member, 0.01))
     await asyncio.to_thread(eventually, lambda: "could not check" in caplog.text)
     api.put(RECORD)
     await asyncio.to_thread(eventually, lambda: api.objects[RECORD].get("data") == before)

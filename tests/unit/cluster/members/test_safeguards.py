@@ -24,11 +24,11 @@ def status_of(watch):
 async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
     new = start(tmp_path, "n2", is_new_disk=True)
     assert read_safeguards(tmp_path / "n2").incomplete
-    await new.hear(["n1"], [])
+    await new.record_statuses(["n1"], [])
     assert new.in_force().never_sweeps
     assert start(tmp_path, "n2").known.incomplete
 
-    await new.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    await new.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     assert new.in_force() == STRICT
     assert not read_safeguards(tmp_path / "n2").incomplete
 
@@ -37,42 +37,44 @@ async def test_a_new_disk_is_incomplete_until_it_has_heard_a_member(tmp_path):
 async def test_new_disks_trust_each_other_only_as_a_majority(tmp_path, others, incomplete):
     """Nodes that are added together must hear an old one, but founders have only each other."""
     new = start(tmp_path, "n4", is_new_disk=True)
-    await new.hear(others.split(), [status_of(start(tmp_path, "n5", is_new_disk=True))])
+    await new.record_statuses(others.split(), [status_of(start(tmp_path, "n5", is_new_disk=True))])
     assert new.known.incomplete == incomplete
 
 
 async def test_a_member_that_is_down_counts_until_it_is_removed(tmp_path):
-    await start(tmp_path, "n2").hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    await start(tmp_path, "n2").record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     restarted, new = start(tmp_path, "n2"), start(tmp_path, "n3", is_new_disk=True)
-    await restarted.hear(["n1", "n3"], [])
-    await new.hear(["n1", "n2"], [status_of(restarted)])
+    await restarted.record_statuses(["n1", "n3"], [])
+    await new.record_statuses(["n1", "n2"], [status_of(restarted)])
     assert restarted.in_force() == new.in_force() == STRICT
 
-    await new.hear(["n2"], [status_of(restarted)])
+    await new.record_statuses(["n2"], [status_of(restarted)])
     assert new.in_force() == LAX
 
 
 async def test_a_value_ends_when_the_last_member_drops_it(tmp_path):
     second, third = start(tmp_path, "n2"), start(tmp_path, "n3")
     for watch in (second, third):
-        await watch.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+        await watch.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
 
-    await second.hear(["n1", "n3"], [status_of(start(tmp_path, "n1")), status_of(third)])
-    await second.hear(["n1", "n3"], [status_of(third)])  # which has not heard of the change
+    await second.record_statuses(["n1", "n3"], [status_of(start(tmp_path, "n1")), status_of(third)])
+    await second.record_statuses(
+        ["n1", "n3"], [status_of(third)]
+    )  # which has not heard of the change
     assert second.in_force() == LAX
 
 
 async def test_a_member_of_the_last_release_keeps_no_node_waiting(tmp_path):
     new = start(tmp_path, "n2", is_new_disk=True)
-    await new.hear(["n1"], [CoreStatus(node="n1")])
+    await new.record_statuses(["n1"], [CoreStatus(node="n1")])
     assert new.in_force() == LAX
 
 
 async def test_a_damaged_file_is_incomplete_until_it_is_rewritten(tmp_path):
     watch = start(tmp_path, "n2")
-    await watch.hear(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
+    await watch.record_statuses(["n1"], [status_of(start(tmp_path, "n1", STRICT))])
     (tmp_path / "n2" / FILE_NAME).write_bytes(b"\xff" * 100)
     assert start(tmp_path, "n2").known.incomplete
 
-    await watch.hear(["n1"], [])
+    await watch.record_statuses(["n1"], [])
     assert start(tmp_path, "n2").in_force() == STRICT

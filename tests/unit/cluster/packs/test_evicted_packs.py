@@ -197,6 +197,6 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
     replica.apply(stored(THREE))
     now_s = kept_s - 1
     journal = await sweeper.packs_in_log(GROUP)
-    assert await sweeper.let_go(GROUP, {ONE, THREE}, *journal) == {ONE}
+    assert await sweeper.release_unneeded(GROUP, {ONE, THREE}, *journal) == {ONE}
     now_s = kept_s
-    assert await sweeper.let_go(GROUP, {THREE}, *journal) == {THREE}
+    assert await sweeper.release_unneeded(GROUP, {THREE}, *journal) == {THREE}

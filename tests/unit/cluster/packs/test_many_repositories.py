@@ -306,7 +306,7 @@ def test_a_start_costs_the_same_among_many_repositories(template, costs, monkeyp
         costs.clear()
         thread = restart(replica)
         seen.append(dict(costs))
-        assert thread.tidy_page(GROUP)
+        assert thread.retire_next_leftovers(GROUP)
     assert seen[1] == pytest.approx(seen[0], rel=0.1)
 
 

@@ -936,15 +936,15 @@ def test_an_eviction_frees_merged_packs_unless_a_fork_had_them(replica, is_share
 def test_nothing_goes_if_the_last_look_cannot_read_all_new_entries(replica, monkeypatch):
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
-    let_go = Sweeper._let_go
+    release = Sweeper._release_found
 
     def after_new_entries(*arguments):
         for packs in [], [], [pack(1)]:
             replica.append(transaction(update("refs/heads/main", 1), packs=packs))
-        return let_go(*arguments)
+        return release(*arguments)
 
     monkeypatch.setattr(quorepo.cluster.packs.sweep, "_READ_BYTES", 1)
-    monkeypatch.setattr(Sweeper, "_let_go", after_new_entries)
+    monkeypatch.setattr(Sweeper, "_release_found", after_new_entries)
     assert replica.sweep() == 0
     assert replica.staged(digest)
 

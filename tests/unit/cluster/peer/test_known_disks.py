@@ -194,7 +194,7 @@ async def test_promises_that_a_full_disk_did_not_take_are_saved_later(
         write_durably(path, data)
 
     monkeypatch.setattr(known, "write_durably", write)
-    keeping = asyncio.create_task(peer.disks.keep())
+    keeping = asyncio.create_task(peer.disks.save_periodically())
     await wait_until(lambda: saves >= 4 or keeping.done())
     assert not keeping.done(), "its end is that of the process"
     keeping.cancel()

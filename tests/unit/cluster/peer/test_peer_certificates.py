@@ -15,8 +15,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import (
+    CertifiedKey,
     Credentials,
-    Issued,
     as_file,
     issue_certificate,
     load_credentials,
@@ -39,7 +39,7 @@ class Files:
         self.ca.write_bytes(authority().certificate_pem)
         self.put(issue_certificate(authority(), "n1", now()))
 
-    def put(self, issued: Issued) -> None:
+    def put(self, issued: CertifiedKey) -> None:
         self.certificate.write_bytes(issued.certificate_pem)
         self.key.write_bytes(issued.key_pem)
         self.key.chmod(0o600)
@@ -82,7 +82,9 @@ def certificate_of(path: Path) -> x509.Certificate:
     return x509.load_pem_x509_certificate(path.read_bytes())
 
 
-def with_names(*names: x509.GeneralName, uses: list[x509.ObjectIdentifier] | None = None) -> Issued:
+def with_names(
+    *names: x509.GeneralName, uses: list[x509.ObjectIdentifier] | None = None
+) -> CertifiedKey:
     """What another tool than ours may have issued."""
     issuer = x509.load_pem_x509_certificate(authority().certificate_pem)
     issuer_key = serialization.load_pem_private_key(authority().key_pem, None)
@@ -98,7 +100,7 @@ def with_names(*names: x509.GeneralName, uses: list[x509.ObjectIdentifier] | Non
     if uses:
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
     pem = serialization.Encoding.PEM
-    return Issued(
+    return CertifiedKey(
         builder.sign(issuer_key, hashes.SHA256()).public_bytes(pem),
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
     )
@@ -187,13 +189,13 @@ def test_dates_are_checked(files: Files) -> None:
 
 def test_a_foreign_key_does_not_issue() -> None:
     key = issue_certificate(authority(), "n1", now()).key_pem
-    issued = issue_certificate(Issued(authority().certificate_pem, key), "n2", now())
+    issued = issue_certificate(CertifiedKey(authority().certificate_pem, key), "n2", now())
     certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
     ca = x509.load_pem_x509_certificate(authority().certificate_pem)
     with pytest.raises(InvalidSignature):
         certificate.verify_directly_issued_by(ca)
     with pytest.raises(ValueError, match=r"PEM|deserialize key"):
-        issue_certificate(Issued(authority().certificate_pem, b"garbage"), "n2", now())
+        issue_certificate(CertifiedKey(authority().certificate_pem, b"garbage"), "n2", now())
 
 
 @pytest.mark.parametrize("node", ["n1", "a", "x" * 32, "eu-west-1"])

@@ -77,7 +77,7 @@ MUTANTS: dict[str, Patch] = {
     ),
     "applies what is not durable here": source(
         COMMANDS,
-        "hand_over",
+        "submit_committed",
         "min(engine.commit_index, engine.log.durable_index)",
         "engine.commit_index",
     ),

@@ -8,7 +8,7 @@ import pytest
 from support.raft.raft_cluster import Cluster, Node
 
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.raft.reverts import OtherLog, Reverted
+from quorepo.cluster.raft.reverts import DivergedLog, Reverted
 from quorepo.internal.v1 import peer_pb2
 
 KEPT_INDEX = 3  # the first entry, the leader's no-op, and one command
@@ -199,7 +199,7 @@ def test_a_reverted_and_restarted_leader_gets_no_vote_with_its_longer_log(cluste
     assert leader.host.status(1).other_histories == (cluster.others[0].replica_id,)
 
     cluster.heal()
-    with pytest.raises(OtherLog, match="another entry 4") as stopped:
+    with pytest.raises(DivergedLog, match="another entry 4") as stopped:
         cluster.run(5)
     assert stopped.value.peer == cluster.leader().replica_id
     assert cluster.commands_of(leader) == ["kept", "later 0", "later 1", "later 2"]

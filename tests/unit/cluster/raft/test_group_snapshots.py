@@ -71,12 +71,12 @@ def test_entries_are_not_handed_over_while_the_state_is_switched(
     raft, sink = follower.group(), Recorder()
     monkeypatch.setattr(raft.commands, "sink", sink)
     raft.engine.handed_over = raft.engine.commit_index - 1  # as with an apply that is slow
-    raft.commands.hand_over()
+    raft.commands.submit_committed()
     raft.engine.now += 1.0  # longer than it waits for more
-    raft.commands.hand_over()
+    raft.commands.submit_committed()
     assert sink.indexes == []
     raft.engine.installing = False
-    raft.commands.hand_over()
+    raft.commands.submit_committed()
     raft.engine.now += 1.0  # nobody waits for it: it may wait for more for a moment
-    raft.commands.hand_over()
+    raft.commands.submit_committed()
     assert sink.indexes == [raft.engine.commit_index]

@@ -26,7 +26,7 @@ from support.state.wrong_rows import change_rows
 from quorepo.cluster.raft import entries as raft_entries
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair import acceptance
-from quorepo.cluster.repair.acceptance import accept, drafted
+from quorepo.cluster.repair.acceptance import accept, salvaged_states
 from quorepo.cluster.repair.consistency import make_consistent
 from quorepo.cluster.repair.record import Damage, DamageRecord, read_record, save_record
 from quorepo.cluster.repair.salvage import ANY_TABLE
@@ -112,7 +112,7 @@ def pages_of(node, name):
 
 
 def accept_all(layout):
-    with drafted(layout.data_dir) as drafts:
+    with salvaged_states(layout.data_dir) as drafts:
         accept(layout.data_dir, drafts)
     return drafts
 
@@ -293,7 +293,7 @@ def test_a_negative_prune_epoch_becomes_one_that_no_earlier_check_has_seen(sound
 @pytest.mark.parametrize("group", [DIRECTORY, STORAGE])
 def test_a_sound_state_needs_no_fix_and_is_left_alone(sound, copy_of, group):
     layout, path = copy_of(group)
-    with drafted(layout.data_dir) as drafts:
+    with salvaged_states(layout.data_dir) as drafts:
         assert not drafts
 
     continue_log(layout, sound[group], random.Random(1))
@@ -342,7 +342,7 @@ def test_the_former_state_and_all_files_are_kept_and_the_backup_gets_a_base(
     shutil.copytree(sound[DIRECTORY].folder / "groups/0", layout.data_dir / "groups/0")
     limit_links(monkeypatch, 4)
 
-    with drafted(layout.data_dir) as drafts:
+    with salvaged_states(layout.data_dir) as drafts:
         kept = accept(layout.data_dir, drafts)
 
     with contextlib.closing(StateStore.open(layout)) as store:

@@ -10,7 +10,7 @@ import pytest
 
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair.next_steps import Action, next_step
-from quorepo.cluster.repair.verdicts import Peer, compare, is_majority, sound_peers
+from quorepo.cluster.repair.verdicts import Peer, compare, healthy_peers, is_majority
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1.core_pb2 import CoreState, CoreStatus
 
@@ -70,7 +70,7 @@ def repair(node, nodes):
         for name, state in reports(nodes).items()
         if not nodes[name].is_behind
     ]
-    if sources := sound_peers(peers, 1, node.outvoted_by):
+    if sources := healthy_peers(peers, 1, node.outvoted_by):
         source = nodes[sources[0].node]
         assert source.flags["confirmed"]
         assert not source.flags.get("damage")

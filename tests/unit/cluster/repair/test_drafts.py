@@ -16,7 +16,7 @@ from support.state.wrong_rows import change_rows
 
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.repair import acceptance, record
-from quorepo.cluster.repair.acceptance import KEPT_FOLDER, drafted
+from quorepo.cluster.repair.acceptance import KEPT_FOLDER, salvaged_states
 from quorepo.cluster.repair.record import Damage, DamageRecord, save_record
 from quorepo.cluster.repair.salvage import ANY_TABLE, Loss
 from quorepo.cluster.state.failing_entry import FailingEntry
@@ -58,7 +58,7 @@ def run(node, script):
 
 
 def drafts_of(node):
-    with drafted(node.folder) as drafts:
+    with salvaged_states(node.folder) as drafts:
         return drafts
 
 
@@ -188,7 +188,7 @@ def test_an_accepted_state_continues_after_the_entry_that_it_has_applied(node, s
     node.write_journal()
     run(node, script)
 
-    with drafted(node.folder) as drafts:
+    with salvaged_states(node.folder) as drafts:
         acceptance.accept(node.folder, drafts)
 
     assert current_generation(node.layouts[STORAGE]) == 2
@@ -205,7 +205,7 @@ def test_an_old_position_that_matches_its_old_sum_is_corrected(node):
         state.execute("REPLACE INTO position VALUES (?, ?, ?, ?, ?, ?, ?)", old_position)
         state.execute("UPDATE local_sums SET sum = ? WHERE name = 'position'", (old_sum,))
 
-    with drafted(node.folder) as drafts:
+    with salvaged_states(node.folder) as drafts:
         acceptance.accept(node.folder, drafts)
 
     assert node.rows(STORAGE, "SELECT applied_index FROM position") == {(4,)}

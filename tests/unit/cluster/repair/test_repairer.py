@@ -88,7 +88,7 @@ async def test_no_repair_begins_during_a_recount_or_after_it_has_ended_the_alarm
     node.replica.recounts_until = CLOCK.monotonic() + 5
 
     await steps.take()
-    await node.replica.mark_sound()
+    await node.replica.mark_intact()
     await steps.take()
 
     assert node.downloads.attempts == []
@@ -97,7 +97,7 @@ async def test_no_repair_begins_during_a_recount_or_after_it_has_ended_the_alarm
 @in_virtual_time
 async def test_a_repair_is_abandoned_if_the_alarm_ends_at_its_last_moment(node, network, steps):
     network.report("b")
-    node.downloads.cancel = lambda group: node.replica.mark_sound()
+    node.downloads.cancel = lambda group: node.replica.mark_intact()
     await node.mark_damaged()
 
     await steps.take()

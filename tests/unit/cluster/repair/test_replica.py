@@ -57,7 +57,7 @@ async def test_a_replica_is_reluctant_to_lead_while_it_is_damaged(node):
     await node.mark_damaged()
     assert node.raft.elections.is_reluctant
 
-    await node.replica.mark_sound()
+    await node.replica.mark_intact()
     assert not node.raft.elections.is_reluctant
 
 
@@ -74,7 +74,7 @@ async def test_an_outvoted_replica_neither_applies_nor_reads_until_it_is_sound(n
     with pytest.raises(DamagedState):
         node.store.export()
 
-    await node.replica.mark_sound()
+    await node.replica.mark_intact()
     assert not node.apply.halts
     assert node.store.export()
 
@@ -109,7 +109,7 @@ async def test_a_check_that_passes_changes_nothing_during_a_repair_or_a_recount(
 @in_virtual_time
 async def test_a_check_from_before_the_present_damage_does_not_end_it(node):
     epoch = node.replica.epoch
-    await node.replica.mark_sound()
+    await node.replica.mark_intact()
     await node.mark_damaged()
 
     await node.replica.clear_damage_after_check(epoch)
@@ -140,7 +140,7 @@ async def test_an_alarm_that_is_withdrawn_just_as_a_check_passes_counts_as_no_re
     replica = node.replica
     await node.mark_damaged()
 
-    await asyncio.gather(replica.clear_damage_after_check(replica.epoch), replica.mark_sound())
+    await asyncio.gather(replica.clear_damage_after_check(replica.epoch), replica.mark_intact())
 
     assert (replica.damage, replica.record.repair) == (None, None)
 

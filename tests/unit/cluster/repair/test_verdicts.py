@@ -7,7 +7,7 @@ import pytest
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.repair.peers import Peers
 from quorepo.cluster.repair.recount import verdicts
-from quorepo.cluster.repair.verdicts import Peer, compare, may_stop_node, sound_peers
+from quorepo.cluster.repair.verdicts import Peer, compare, healthy_peers, may_stop_node
 from quorepo.cluster.state.sums.tables import SUMS_VERSION
 from quorepo.internal.v1.core_pb2 import CoreState, CoreStatus, Recount
 
@@ -107,7 +107,7 @@ def test_a_state_without_totals_waits_for_no_common_index():
 
 
 def test_a_peers_report_on_one_group_says_nothing_about_another():
-    assert sound_peers([peer("b")], 0, []) == []
+    assert healthy_peers([peer("b")], 0, []) == []
 
 
 @pytest.mark.parametrize(
@@ -134,8 +134,8 @@ def test_only_a_confirmed_and_undisputed_peer_is_a_source():
         peer("disputed", differs_from=["x"]),
         Peer(PeerAddress("older", ""), CoreStatus(node="older")),
     ]
-    assert [one.node for one in sound_peers(peers, 1, [])] == ["ahead", "behind"]
-    assert [one.node for one in sound_peers(peers, 1, ["behind"])] == ["behind"]
+    assert [one.node for one in healthy_peers(peers, 1, [])] == ["ahead", "behind"]
+    assert [one.node for one in healthy_peers(peers, 1, ["behind"])] == ["behind"]
 
 
 @pytest.mark.parametrize(

@@ -122,14 +122,14 @@ async def test_a_push_of_the_pack_at_the_last_moment_keeps_it(replica):
 
 
 async def test_a_pack_that_arrives_again_after_the_last_look_stays(replica, monkeypatch):
-    digest, let_go = await replica.stored("a"), replica.evictor._sweeper.let_go
+    digest, release_unneeded = await replica.stored("a"), replica.evictor._sweeper.release_unneeded
 
     async def before_it_arrives(*arguments):
-        gone = await let_go(*arguments)
+        gone = await release_unneeded(*arguments)
         replica.pack("a")
         return gone
 
-    monkeypatch.setattr(replica.evictor._sweeper, "let_go", before_it_arrives)
+    monkeypatch.setattr(replica.evictor._sweeper, "release_unneeded", before_it_arrives)
     assert not (await replica.evictor.evict_now("a")).evicted_bytes
     assert replica.has("a", digest)
 

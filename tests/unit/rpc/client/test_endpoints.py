@@ -27,7 +27,7 @@ from support.peer_certificates import authority, now
 import quorepo
 from quorepo import errors
 from quorepo.cluster.peer.authority import issue_listener_certificate
-from quorepo.cluster.peer.certificates import Issued, key_pem, sign_certificate
+from quorepo.cluster.peer.certificates import CertifiedKey, key_pem, sign_certificate
 from quorepo.rpc.common.endpoints import connect_failure, parse_endpoint
 
 GET_AT_ANY_ENDPOINT = """
@@ -88,7 +88,7 @@ def test_a_url_reaches_the_node(tmp_path: Path) -> None:
         assert run("repo", "list", QUOREPO_ENDPOINT=f"grpc://{stub.address}/").exit_code == 0
 
 
-def certificate_of_localhost(ca: Issued) -> bytes:
+def certificate_of_localhost(ca: CertifiedKey) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     return key_pem(key) + sign_certificate(
         ca,

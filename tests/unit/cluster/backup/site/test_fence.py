@@ -14,7 +14,7 @@ from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
 from quorepo.cluster.backup.site.inquiry import Inquiry
-from quorepo.cluster.proposals import Answer
+from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.internal.v1.archive_pb2 import Timeline
@@ -142,7 +142,7 @@ def test_a_successor_outwaits_the_longest_lease(start, archive, clock, monkeypat
 async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
     async def propose(*_):
         clock.advance(20)
-        return Answer(Outcome.APPLIED, log_pb2.Result(done={}))
+        return WriteOutcome(Outcome.APPLIED, log_pb2.Result(done={}))
 
     driver = SimpleNamespace(propose=propose)
     service = core_service(driver=driver, stores={1: None}, fence=asked(start(30)))

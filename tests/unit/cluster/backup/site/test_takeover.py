@@ -23,7 +23,7 @@ from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members import safeguards
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished
+from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished_recovery
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import connect_writer
@@ -107,7 +107,7 @@ def lost(archive, group, root, tmp_path):
 
 def pushes(disk):
     """The letters on a recovered disk; refs and packs must agree."""
-    refuse_unfinished(disk)
+    refuse_unfinished_recovery(disk)
     survivor, layout = asyncio.run(inspect_disk(disk, (0, 1))), GroupLayout(disk, 1)
     assert (survivor.timeline, survivor.others) == (2, ())
     assert all(one.applied_index == one.last_index for one in survivor.groups)
@@ -232,7 +232,7 @@ def test_only_one_of_two_rivals_goes_on(lost):
     new_id = lost.recover(winner)["new_cluster_id"]
     with pytest.raises(Rejected, match=f"{new_id} has begun timeline 2 first"):
         racing.claim(print)
-    refuse_unfinished(loser)
+    refuse_unfinished_recovery(loser)
     with pytest.raises(Rejected, match="superseded by timeline 2"):
         lost.takeover(loser)
 
@@ -349,7 +349,7 @@ def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_c
     with failpoints.enabled("archive.create.before", "error"):
         assert recover_command({}).exit_code == 3
     assert timeline_numbers(archive) == [1]
-    refuse_unfinished(node_config.load_config(None).node.data_dir)
+    refuse_unfinished_recovery(node_config.load_config(None).node.data_dir)
 
 
 def test_a_damaged_survivor_is_refused_until_its_rows_are_accepted(lost):

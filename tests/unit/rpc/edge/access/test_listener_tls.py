@@ -20,7 +20,7 @@ from grpc_health.v1.health import aio as health_aio
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
-from quorepo.cluster.peer.certificates import Issued, issue_certificate
+from quorepo.cluster.peer.certificates import CertifiedKey, issue_certificate
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.listener_config import ListenerTls
 from quorepo.rpc.edge.access.tls import ListenerCertificate
@@ -56,7 +56,7 @@ class Listener:
         path.chmod(0o600)
         path.rename(self.folder / name)
 
-    def write_pair(self, hosts: list[str], days: float = 30) -> Issued:
+    def write_pair(self, hosts: list[str], days: float = 30) -> CertifiedKey:
         lifetime = datetime.timedelta(days=days)
         issued = issue_listener_certificate(authority("public"), hosts, now(), lifetime)
         self.write("web.pem", issued.certificate_pem)
