@@ -9,11 +9,11 @@ from __future__ import annotations
 import collections
 import itertools
 
-from quorepo.cluster.core_service import group_status_message, merge_peers, node_view
 from quorepo.cluster.members.leader_placement import LeaderPlacement
 from quorepo.cluster.members.links import lacks_majority
 from quorepo.cluster.members.member_watch import MemberAnswer
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
+from quorepo.cluster.status_messages import group_status_message, merge_peers, node_view
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.members.member_views import fill_in, group_message

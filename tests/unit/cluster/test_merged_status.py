@@ -2,7 +2,7 @@
 
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.core_service import merge_peers
+from quorepo.cluster.status_messages import merge_peers
 from quorepo.internal.v1.core_pb2 import CoreStatus
 
 

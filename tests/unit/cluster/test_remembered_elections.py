@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorepo.cluster.core_service import merge_peers
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT
+from quorepo.cluster.status_messages import merge_peers
 from quorepo.internal.v1 import core_pb2
 
 
