@@ -50,7 +50,7 @@ from quorepo.storage.workers.jobs import (
     Failed,
     Finished,
     JobContext,
-    Order,
+    JobHeader,
     PackLists,
     Progressed,
     Ready,
@@ -151,7 +151,7 @@ def _answer(
         send_message(answers, Progressed(message))
 
     try:
-        order: Order = decode(header, Order)
+        order: JobHeader = decode(header, JobHeader)
         repository = order.whole_repository(_known_packs)
         job = order.decode_job(body)
         name = job.name

@@ -41,14 +41,14 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance.maintenance_jobs import (
     CheckPruneAgain,
     CheckReplacement,
-    Retain,
+    RetainedRoots,
 )
 from quorepo.storage.maintenance.maintenance_plan import SHORT, PackSize
 from quorepo.storage.maintenance.replacement import NewPack
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.tasks import log_failure, shielded
-from quorepo.storage.workers.kept_worker import KeptWorker
+from quorepo.storage.workers.kept_worker import ReusedWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
@@ -139,8 +139,8 @@ class ReplacementChecks:
         self._passed: LRUCache[_Key, bool] = LRUCache(_PASSED_MAX)
         self._proofs: LRUCache[bytes, _Proof] = LRUCache(_PROOFS_MAX)
         self._running: dict[_Key, asyncio.Task[None]] = {}
-        self._short_checks = KeptWorker(limits)
-        self._short_merges = KeptWorker(limits)
+        self._short_checks = ReusedWorker(limits)
+        self._short_merges = ReusedWorker(limits)
         self._one_at_a_time = asyncio.Lock()
         self._cold = cold
         self._votes = votes
@@ -323,7 +323,7 @@ class ReplacementChecks:
         body: Replacement,
         absent: tuple[bytes, ...],
         digests: Sequence[bytes],
-        retain: Retain | None,
+        retain: RetainedRoots | None,
     ) -> None:
         """Has a worker read every object of the new packs and compare the ids with the old packs'.
         `digests` are the packs in which a prune walks the objects that it retains."""
@@ -415,7 +415,7 @@ class ReplacementChecks:
                 # A removed pack that is missing here must not count as staying: its dead objects
                 # would need objects of the other removed packs.
                 here = sorted(packs.difference(absent))
-                retain = Retain(roots.tips, roots.recent)
+                retain = RetainedRoots(roots.tips, roots.recent)
                 await self._compare(group, body, absent, here, retain)
         except CorruptPack:
             if counter > body.computed_from:

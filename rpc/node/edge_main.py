@@ -69,7 +69,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
             open_edge(config, core, file_users, on_fatal=fail, changes=changes, front_count=fronts)
         )
         # The first worker has shown that workers can start here, and a job gets another at once.
-        await edge.pools.workers.end_idle_workers()
+        await edge.pools.workers.stop_idle_workers()
         tls = listener_certificates(config, edge.base.metrics)
         edge.health.node_reports.certificates += [
             certificate.report for certificate in tls.values()

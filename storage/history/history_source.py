@@ -47,7 +47,7 @@ _HELD_BYTES_PER_STEP = 16 * 1024
 _WIDE_BYTES = 1024 * 1024  # a larger tree is searched for a path, not parsed: about 25,000 entries
 _SEARCHES_MAX = 64  # of one wide tree; they take as long as a worker needs to find all names
 _LINES_MAX = 50_000  # of a file in a query: libgit2 compares them in one call that holds the GIL
-# What `hold` counts for each of these, in bytes of memory or in as much time.
+# What `charge_memory` counts for each of these, in bytes of memory or in as much time.
 _PARSED_FACTOR = 5
 _ROW_BYTES = 100
 _LINE_BYTES = 20
@@ -85,7 +85,7 @@ class Caches:
         self.unchanged_commits = 0
         self.ancestors: dict[bytes, Ancestors] = {}
 
-    def make_room(self, entries: int) -> None:
+    def reserve_tree_entries(self, entries: int) -> None:
         """Counts the tree entries that are about to be cached, and first clears the cached trees
         and path lookups if they are over their limit.
         """
@@ -146,7 +146,7 @@ class History:
             return self
         return _Including(self.objects, tree, None if self._left is None else int(self._left))
 
-    def need_graph(self) -> None:
+    def require_commit_graph(self) -> None:
         """Raises TooMuchWork if the query has a budget and the commit graph would have to be built
         first.
         """
@@ -176,31 +176,31 @@ class History:
         if left is not None and any(total > left for total in itertools.accumulate(steps)):
             raise TooMuchWork
 
-    def hold(self, size: int) -> None:
+    def charge_memory(self, size: int) -> None:
         """Charges the budget for `size` bytes of memory before they are allocated, except in a
         worker. Raises TooMuchWork.
         """
         if self._is_bounded:
             self.spend(size / _HELD_BYTES_PER_STEP)
 
-    def hold_rows(self, entries: Tree, prefix: bytes) -> None:
+    def charge_listing(self, entries: Tree, prefix: bytes) -> None:
         """Charges the budget for the memory of a list that has the full path of each of these tree
         entries. Raises TooMuchWork.
         """
         if self._is_bounded:
-            self.hold(len(entries) * (len(prefix) + _ROW_BYTES) + sum(map(len, entries)))
+            self.charge_memory(len(entries) * (len(prefix) + _ROW_BYTES) + sum(map(len, entries)))
 
     def commit(self, oid: bytes) -> Commit:
         """Returns a commit's tree, parents and date. Raises NotFound, CorruptPack."""
         return self.reader.get(oid)
 
-    def leads_to(self, descendant: bytes, ancestor: bytes) -> bool:
+    def reaches(self, descendant: bytes, ancestor: bytes) -> bool:
         """Returns whether `ancestor` is reachable from `descendant`, or equal to it. Raises
         NotFound, CorruptPack.
         """
-        return self.any_leads_to(descendant, lambda: [descendant], ancestor)
+        return self.any_reaches(descendant, lambda: [descendant], ancestor)
 
-    def any_leads_to(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
+    def any_reaches(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
         """Returns whether any of `tips` reaches `ancestor`.
 
         The next query with this `key` resumes the walk, so the key must stand for exactly these
@@ -243,9 +243,11 @@ class History:
             kind, content = self.read(oid)
             if kind != TREE:
                 raise self.wrong_kind(oid, kind, TREE)
-            self.hold(_PARSED_FACTOR * len(content))
+            self.charge_memory(_PARSED_FACTOR * len(content))
             tree = {name: (mode, entry) for mode, name, entry in self._findall(content)}
-            caches.make_room(max(len(tree), len(content) // 100) + 4)  # names may be long
+            caches.reserve_tree_entries(
+                max(len(tree), len(content) // 100) + 4
+            )  # names may be long
             caches.trees[oid] = tree
         return tree
 
@@ -309,7 +311,7 @@ class History:
 
     def entry(self, tree: bytes | None, components: list[bytes]) -> tuple[bytes, bytes] | None:
         """Returns (mode, id) of the entry at a path below a tree, or None."""
-        self.hold(_LOOKUP_BYTES * len(components))
+        self.charge_memory(_LOOKUP_BYTES * len(components))
         found = None if tree is None else (b"40000", tree)
         for component in components:
             if found is None or not is_folder(found[0]):
@@ -317,31 +319,31 @@ class History:
             found = self.tree(found[1]).get(component)
         return found
 
-    def found_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+    def uncached_entry(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
         """Returns (mode, id) of the entry at a path below a tree, or None, without caching the
         trees; it suits walks, which need one entry from many versions of a tree.
         """
         found: tuple[bytes, bytes] | None = (b"40000", tree)
         names = path.split(b"/")
-        self.hold(_LOOKUP_BYTES * len(names))
+        self.charge_memory(_LOOKUP_BYTES * len(names))
         for name in names:
             if found is None or not is_folder(found[0]):
                 return None
             found = self.named(found[1], name)
         return found
 
-    def cached_at(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+    def cached_entry(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
         """Returns (mode, id) of the entry at a path below a tree, or None, and caches the result
         for the next query.
         """
         caches = self._caches
         lookups = caches.lookups
         if (tree, path) in lookups:
-            self.hold(_LOOKUP_BYTES + len(path))
+            self.charge_memory(_LOOKUP_BYTES + len(path))
             return lookups[tree, path]
 
-        found = self.found_at(tree, path)
-        caches.make_room(len(path) // 100 + 2)
+        found = self.uncached_entry(tree, path)
+        caches.reserve_tree_entries(len(path) // 100 + 2)
         caches.lookups[tree, path] = found
         return found
 
@@ -352,7 +354,7 @@ class History:
 
         It stops at the first folder that both share. Raises NotFound.
         """
-        self.hold(_LOOKUP_BYTES * len(components))
+        self.charge_memory(_LOOKUP_BYTES * len(components))
         for component in components:
             if not (is_folder(one[0]) and is_folder(other[0])):
                 return False
@@ -376,24 +378,24 @@ class History:
                 lines = self._line_counts[oid] = content.count(b"\n")
             if lines > _LINES_MAX:
                 raise TooMuchWork
-            self.hold(_LINE_BYTES * lines)
+            self.charge_memory(_LINE_BYTES * lines)
         return content
 
-    def kept[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
+    def cached_or_computed[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
         """Returns blame's cached result for a version of a file, or computes and caches it. The
         next blame of that file passes mostly the same versions.
         """
-        found = self.recalled(key)
+        found = self.cached_result(key)
         if found is None:
             found = compute()
-            self.keep(key, found, len(found))
+            self.cache_result(key, found, len(found))
         return found
 
-    def recalled(self, key: Hashable) -> list[Any] | None:
+    def cached_result(self, key: Hashable) -> list[Any] | None:
         """Returns a result that an earlier query cached under `key`; None if it is gone."""
         return self._caches.versions.get(key)
 
-    def keep(self, key: Hashable, found: list[Any], items: int) -> None:
+    def cache_result(self, key: Hashable, found: list[Any], items: int) -> None:
         """Caches a result under `key`; `items` is its memory size in units of one hunk, about 130
         bytes.
         """
@@ -404,12 +406,12 @@ class History:
         cache[key] = found
         cache.items_held += items + 2  # the key takes as much memory as two
 
-    def plain_size(self, oid: bytes) -> int | None:
+    def non_lfs_size(self, oid: bytes) -> int | None:
         """Returns the cached size of a blob that is known not to be an LFS
         pointer; otherwise None."""
         return self._caches.plain_sizes.get(oid)
 
-    def note_plain(self, oid: bytes, size: int) -> None:
+    def cache_non_lfs_size(self, oid: bytes, size: int) -> None:
         """Caches the size of a blob that is no LFS pointer. Commits share most of their blobs."""
         sizes = self._caches.plain_sizes
         if len(sizes) >= _SIZES_CACHED_MAX:
@@ -418,11 +420,11 @@ class History:
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:
         """Returns the cached map from a commit to the ancestor since which `path` is unchanged, as
-        far as earlier walks have recorded it (`remember`).
+        far as earlier walks have recorded it (`record_unchanged`).
         """
         return self._caches.unchanged_since.setdefault(path, {})
 
-    def remember(self, path: bytes, commits: list[bytes], since: bytes) -> None:
+    def record_unchanged(self, path: bytes, commits: list[bytes], since: bytes) -> None:
         """Records that in these commits `path` is unchanged since the commit `since`."""
         caches = self._caches
         if caches.unchanged_commits > _UNCHANGED_COMMITS_CACHED_MAX:
@@ -457,10 +459,10 @@ class History:
         """Raises NotFound unless the caller may read this object by its id: the repository must
         have it at this revision, and a ref that counts for this caller must have reached it.
         """
-        if not self.nameable([oid]):
+        if not self.readable_ids([oid]):
             raise NotFound(f"object {oid.hex()} does not exist")
 
-    def nameable(self, oids: Collection[bytes]) -> set[bytes]:
+    def readable_ids(self, oids: Collection[bytes]) -> set[bytes]:
         """Returns the `oids` that are stored, and that this caller may read by their ids."""
         stored = {oid for oid in oids if oid in self.objects}
         return self.reached(stored) if self.reached and stored else stored
@@ -476,7 +478,7 @@ class _Including(History):
     def read(self, oid: bytes) -> tuple[int, bytes]:
         if (found := self._unstored.get(oid)) is None:
             return super().read(oid)
-        self.hold(len(found[1]))
+        self.charge_memory(len(found[1]))
         return found
 
     def size(self, oid: bytes) -> int:

@@ -39,7 +39,7 @@ from quorepo.storage.workers.jobs import JobContext
 
 _PAGE_BYTES_MAX = 4 * 1024 * 1024  # of a page's paths; more than one response of the API holds
 _READ_AHEAD = 3000  # changed paths
-_CHANGE_BYTES, _ITEM_BYTES = 350, 130  # in memory, without paths; the unit of `History.keep`
+_CHANGE_BYTES, _ITEM_BYTES = 350, 130  # in memory, without paths; see `History.cache_result`
 
 
 class Page[T](Struct):
@@ -147,7 +147,7 @@ class Reached(Query[list[bytes]]):
 
     def answer(self, history: History) -> list[bytes]:
         """Returns those of the query's commits that are reachable from any of its tips."""
-        history.need_graph()
+        history.require_commit_graph()
         width, key = history.hash_bytes, hashlib.sha256(self.tips).digest()
 
         def tips() -> list[bytes]:
@@ -155,7 +155,7 @@ class Reached(Query[list[bytes]]):
             history.spend(len(starts) // 2)
             return history.reader.roots(self.tips[at : at + width] for at in starts).commits
 
-        return [oid for oid in self.commits if history.any_leads_to(key, tips, oid)]
+        return [oid for oid in self.commits if history.any_reaches(key, tips, oid)]
 
 
 class Forced(Query[list[bool | None]]):
@@ -263,7 +263,7 @@ class PageOfFolder(Query[FolderPage]):
     def answer(self, history: History) -> FolderPage:
         """Returns one page of a folder's entries, subfolders first, and their total number."""
         entries = history.tree(self.tree)
-        history.hold_rows(entries, b"")
+        history.charge_listing(entries, b"")
         names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
         shown = names[self.start : self.start + self.limit]
         return FolderPage([(name, *entries[name]) for name in shown], len(names))
@@ -313,13 +313,13 @@ def _sized_blobs(history: History, tree: bytes, folder: bytes, after: bytes) -> 
         if not entry.is_blob:
             continue
         history.spend()
-        pointer, size = None, history.plain_size(entry.oid)
+        pointer, size = None, history.non_lfs_size(entry.oid)
         if size is None:
             size = history.objects.object_size(entry.oid)
             if entry.mode != 0o120000:  # a link is no pointer, but a file may share its blob
                 pointer = lfs_pointer(history, entry.oid, size)
                 if pointer is None:
-                    history.note_plain(entry.oid, size)
+                    history.cache_non_lfs_size(entry.oid, size)
         yield SizedBlob(entry, size, pointer)
 
 
@@ -378,7 +378,7 @@ class Changes(Query[Page[Change]]):
 
     def answer(self, history: History) -> Page[Change]:
         """Returns a page of the paths that differ between two trees, from the cache if it can."""
-        for offset, kept in history.recalled(self._key()) or ():
+        for offset, kept in history.cached_result(self._key()) or ():
             start, count = self.offset - offset, len(kept.items)
             stop = start + self.limit
             if start >= 0 and (stop <= count or not kept.more):
@@ -393,7 +393,7 @@ class Changes(Query[Page[Change]]):
         """Caches a list of changed paths, so that its next pages need no new diff."""
         size = _CHANGE_BYTES * len(found.items) + sum(map(path_bytes, found.items))
         key = self._key()
-        history.keep(key, [(self.offset, found)], (size + len(key)) // _ITEM_BYTES)
+        history.cache_result(key, [(self.offset, found)], (size + len(key)) // _ITEM_BYTES)
 
     def _key(self) -> bytes:
         return encode(replace(self.comparison, applies_attributes=False, found=None))

@@ -64,10 +64,10 @@ def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bo
         raise InvalidArgument(f"a revision must have 1 to {REVISION_BYTES_MAX} bytes")
     steps = _STEPS.search(text)
     end = len(text) if steps is None else steps.start()
-    return stepped(history, _named(history, text[:end], lookup, may_abbreviate), text, end)
+    return apply_suffixes(history, _named(history, text[:end], lookup, may_abbreviate), text, end)
 
 
-def stepped(history: History, oid: bytes, text: bytes, end: int) -> bytes:
+def apply_suffixes(history: History, oid: bytes, text: bytes, end: int) -> bytes:
     """Applies the revision suffixes in `text[end:]`, such as `~2` or `^{tree}`, to an object.
     Raises InvalidArgument, NotFound.
     """

@@ -303,7 +303,7 @@ class Blame(Struct, tag=True):
                 f"the file has {size} bytes, api.blame_file_bytes_max is {bytes_max}",
                 limit="api.blame_file_bytes_max",
             )
-        history.need_graph()
+        history.require_commit_graph()
         history.spend(size // 4096)
         count = count_lines(history.blob(self.blob))
         first = max(1, self.first_line)

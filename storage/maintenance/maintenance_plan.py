@@ -51,7 +51,7 @@ class PackSize(NamedTuple):
 Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
 
 
-class Bound(NamedTuple):
+class RewriteLimit(NamedTuple):
     """The most bytes and objects that one merge or prune of packs may rewrite."""
 
     pack_bytes: int
@@ -68,7 +68,7 @@ class Bound(NamedTuple):
 
 
 # A short merge takes about a second to build or to check, and never waits for a longer run.
-SHORT: Final = Bound(32 * 1024**2, 50_000)
+SHORT: Final = RewriteLimit(32 * 1024**2, 50_000)
 
 
 def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
@@ -122,7 +122,7 @@ def without_dominant_packs(packs: Sequence[PackSize]) -> list[PackSize]:
     return chosen
 
 
-def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[PackSize]:
+def within(packs: Sequence[PackSize], bound: RewriteLimit, choose: Choose) -> list[PackSize]:
     """Returns the packs that `choose` picks for one merge, reduced if necessary to fit the size
     limits in `bound`.
 
@@ -164,7 +164,7 @@ def without_large_shared_packs(packs: Sequence[PackSize]) -> list[PackSize]:
     """
     chosen = list(packs)
     while True:
-        half = Bound(
+        half = RewriteLimit(
             sum(pack.pack_bytes for pack in chosen) // _FACTOR,
             sum(pack.object_count for pack in chosen) // _FACTOR,
         )

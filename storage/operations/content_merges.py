@@ -17,7 +17,7 @@ from quorepo.storage.operations.edited_tree import encode_tree
 _FILE = 0o100644
 
 
-class Contents:
+class ContentMerger:
     """Merges three versions of a file line by line, with libgit2."""
 
     def __init__(self, folder: Path) -> None:

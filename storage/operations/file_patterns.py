@@ -39,7 +39,7 @@ _MISTAKES: Final = {
 }
 
 
-class Place(NamedTuple):
+class MatchState(NamedTuple):
     """The state of pattern matching at a path: whether it is protected, and which patterns can
     still match below it.
     """
@@ -48,7 +48,7 @@ class Place(NamedTuple):
     pending: frozenset[tuple[int, int]] = frozenset()  # (pattern, its next name), below the path
 
 
-_PROTECTED: Final = Place(True)
+_PROTECTED: Final = MatchState(True)
 
 
 class _Name(NamedTuple):
@@ -97,7 +97,7 @@ class FilePatterns:
         self._patterns = [_compiled(pattern) for pattern in patterns]
         self.top = self._place((number, 0) for number in range(len(self._patterns)))
 
-    def step(self, folder: Place, name: bytes, kind: Kind) -> Place:
+    def step(self, folder: MatchState, name: bytes, kind: Kind) -> MatchState:
         """Advances the matching state from a folder to its entry `name`. Windows takes a backslash
         for a separator.
         """
@@ -112,9 +112,9 @@ class FilePatterns:
         for part in above:
             folder = self._step(folder, part, "folder")
         split = self._step(folder, last, kind)
-        return Place(whole.is_protected or split.is_protected, whole.pending | split.pending)
+        return MatchState(whole.is_protected or split.is_protected, whole.pending | split.pending)
 
-    def may_protect_below(self, folder: Place) -> bool:
+    def may_protect_below(self, folder: MatchState) -> bool:
         """Returns whether a pattern protects a folder, or can still match something in it."""
         patterns = (self._patterns[number] for number, _ in folder.pending)
         return folder.is_protected or not all(pattern.is_exception for pattern in patterns)
@@ -127,7 +127,7 @@ class FilePatterns:
             place = self.step(place, name, "folder")
         return self.step(place, last, kind).is_protected
 
-    def _step(self, folder: Place, name: bytes, kind: Kind) -> Place:
+    def _step(self, folder: MatchState, name: bytes, kind: Kind) -> MatchState:
         if folder.is_protected or name in (b"", b"."):
             return folder
         spelling = _Spelling.of(name)
@@ -154,11 +154,11 @@ class FilePatterns:
             return _PROTECTED
         return self._place(pending)
 
-    def _place(self, pending: Iterable[tuple[int, int]]) -> Place:
+    def _place(self, pending: Iterable[tuple[int, int]]) -> MatchState:
         """Returns an unprotected place. A `**` may also stand for no folder."""
         reached = set(pending)
         reached |= {(n, at + 1) for n, at in reached if self._patterns[n].names[at] is None}
-        return Place(False, frozenset(reached))
+        return MatchState(False, frozenset(reached))
 
 
 def has_short_name(path: bytes) -> bool:

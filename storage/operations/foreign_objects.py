@@ -27,7 +27,7 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 _READ_BYTES = 1024 * 1024
 
 
-def write_needed(
+def write_needed_objects(
     file: BinaryIO, objects: NewObjects, tip: bytes, usable: PackSet, disk: DiskReserve,
     limits: StorageLimits,
 ) -> int:  # fmt: skip

@@ -28,7 +28,7 @@ from quorepo.storage.history.rules.rule_jobs import NewPack, with_new
 from quorepo.storage.history.rules.signed_commits import Signer, signature_problem
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Conflict, first_warnings
-from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
 from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
@@ -386,7 +386,7 @@ class _Chain:
             made = trees.merge(tree_of(bases[0]), tree_of(self._tip), tree_of(theirs))
             if not isinstance(made, bytes):
                 raise _conflicted(theirs, made, len(made))
-            trees.check_carried()
+            trees.check_carried_edits()
             tree, warnings = made, first_warnings(trees.warnings)
         _check_folders(objects, theirs, bases, self._tip, tree)
         parents = [self._tip, theirs]
@@ -399,9 +399,9 @@ class _Chain:
         return b"committer %b %d%b" % (committer[1], self._job.now_s, committer[2] or b" +0000")
 
     @functools.cached_property
-    def _contents(self) -> Contents:
+    def _contents(self) -> ContentMerger:
         self._job.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return Contents(self._job.folder / "contents")
+        return ContentMerger(self._job.folder / "contents")
 
     def _pack(self, objects: NewObjects, tip: bytes) -> IngestResult | None:
         """Verifies the objects that `tip` needs and the branch so far lacks, like a push."""

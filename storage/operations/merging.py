@@ -26,7 +26,7 @@ from quorepo.storage.history.text.encodings import in_utf8
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
-from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
@@ -41,7 +41,7 @@ _CHANGE_ID = re.compile(rb"^change-id (.*)", re.MULTILINE)
 NOBODY = b"quorepo <check@quorepo.invalid> 0 +0000"  # makes the commit that a check discards
 
 
-class Answer(TypedDict, total=False):
+class OperationResponse(TypedDict, total=False):
     """The response to the client of a commit, tag or merge operation; ids are hex.
 
     The log stores it as JSON for repeated requests, so the keys must not change.
@@ -58,7 +58,7 @@ class Answer(TypedDict, total=False):
     warnings: list[str]
 
 
-_Made = tuple[bytes, Answer]
+_TipAndResponse = tuple[bytes, OperationResponse]
 
 
 class Merge(Struct, tag=True):
@@ -121,7 +121,7 @@ class CleanMerge(Struct, tag=True):
     bases: list[bytes]
     tip: bytes
     tree: bytes
-    answer: Answer
+    answer: OperationResponse
 
 
 class _Conflicted(Exception):
@@ -138,7 +138,7 @@ class _Merger:
         self.checks_folders = False
         self._texts = texts
         self._history = objects.stored
-        self.contents = Contents(folder)
+        self.contents = ContentMerger(folder)
         self.trees = ThreeWay(objects, self.contents, file_rules)
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
         self._base_merges_left = _BASE_MERGES_MAX
@@ -181,7 +181,7 @@ class _Merger:
         made = self.trees.merge(ancestor, ours, theirs, resolved, self._texts)
         if not isinstance(made, bytes):
             raise _Conflicted(commit, made)
-        self.trees.check_carried()
+        self.trees.check_carried_edits()
         self.check_folders(ancestor, ours, theirs, made, resolved)
         return made
 
@@ -233,7 +233,7 @@ class _Merger:
         return []
 
 
-def _merge(merger: _Merger, spec: Merge) -> _Made:
+def _merge(merger: _Merger, spec: Merge) -> _TipAndResponse:
     """Merges in the requested mode. Returns the branch's new tip and the answer."""
     ours, theirs, mode = spec.ours, spec.theirs, spec.mode
     bases = merger.bases(ours, theirs)
@@ -272,7 +272,7 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
     return commit, {"outcome": "commit", "commit": commit.hex()}
 
 
-def _pick(merger: _Merger, spec: Pick) -> _Made:
+def _pick(merger: _Merger, spec: Pick) -> _TipAndResponse:
     """Cherry-picks or reverts a commit. Returns the new commit's id and the answer."""
     ours, commit = spec.ours, spec.commit
     old_tree, tree = merger.objects.tree_of(ours), merger.objects.tree_of(commit)
@@ -304,7 +304,7 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     return new, {"commit": new.hex(), "tree": made.hex()}
 
 
-def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) -> _Made:
+def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) -> _TipAndResponse:
     """Rebases a branch. Returns its new tip and the answer.
 
     If a commit conflicts and the target has copies of some commits, a second pass skips those.
@@ -377,7 +377,7 @@ def combine(
     spec: Merge | Pick | Rebase,
     folder: Path,
     file_rules: Sequence[FileRule] = (),
-) -> _Made | Conflicts:
+) -> _TipAndResponse | Conflicts:
     """Runs a merge, cherry-pick or rebase, and adds the new commits to `objects`; returns the new
     tip and the response, or the conflicts.
 
@@ -403,7 +403,7 @@ def check_merge(
         return CleanMerge(bases, tip, objects.tree_of(tip), answer)
 
 
-def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
+def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _TipAndResponse | Conflicts:
     merger.checks_folders = spec.checks_folders
     try:
         match spec:

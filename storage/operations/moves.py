@@ -87,7 +87,7 @@ def moved_folders(changes: Sequence[Change]) -> set[bytes]:
     return {folder for path in moved for folder in folders_above(path) if folder}
 
 
-def left_behind(
+def added_to_moved_folders(
     history: History, tree: bytes, folders: Collection[bytes], others: Sequence[Change]
 ) -> dict[bytes, list[bytes]]:
     """Returns, by folder, the files that the other side's changes add to those of the renamed

@@ -23,12 +23,12 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Texts
 from quorepo.storage.operations.files import Action, edit, message_warnings
-from quorepo.storage.operations.foreign_objects import write_needed
+from quorepo.storage.operations.foreign_objects import write_needed_objects
 from quorepo.storage.operations.merging import (
-    Answer,
     CleanMerge,
     Conflicts,
     Merge,
+    OperationResponse,
     Pick,
     Rebase,
     check_merge,
@@ -90,7 +90,7 @@ class CommitFiles(Struct, tag=True):
             file.seek(start)
             return file.read(end - start)
 
-    def make(self, objects: NewObjects) -> Made:
+    def make(self, objects: NewObjects) -> OperationResult:
         """Applies the file changes, and adds the new blobs, trees and commit to `objects`."""
         old_tree = objects.tree_of(self.base) if self.base else None
         content = self.content_file.read_bytes() if self.content_file else self.small_content
@@ -110,10 +110,10 @@ class CommitFiles(Struct, tag=True):
         commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)
         if self.apply_attributes:
             objects.keep_only(commit)
-        answer: Answer = {"commit": commit.hex(), "tree": tree.hex()}
+        answer: OperationResponse = {"commit": commit.hex(), "tree": tree.hex()}
         if warnings:
             answer["warnings"] = warnings
-        return Made(commit, answer, lfs_files)
+        return OperationResult(commit, answer, lfs_files)
 
 
 class MakeTag(Struct, tag=True):
@@ -124,10 +124,10 @@ class MakeTag(Struct, tag=True):
     tagger: bytes
     message: bytes
 
-    def make(self, objects: NewObjects) -> Made:
+    def make(self, objects: NewObjects) -> OperationResult:
         """Adds the annotated tag to `objects`, and returns its id and the client's response."""
         tag = objects.add_tag(self.target, self.name, self.tagger, self.message)
-        return Made(tag, {"oid": tag.hex(), "target": self.target.hex()})
+        return OperationResult(tag, {"oid": tag.hex(), "target": self.target.hex()})
 
 
 class Fetch(Struct, tag=True):
@@ -137,7 +137,7 @@ class Fetch(Struct, tag=True):
 
     oid: bytes
 
-    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+    def make(self, objects: NewObjects) -> tuple[bytes, OperationResponse]:
         """Returns the ref's new value and the client's response, without creating an object."""
         return self.oid, {"oid": self.oid.hex()}
 
@@ -145,16 +145,16 @@ class Fetch(Struct, tag=True):
 Operation = Fetch | CommitFiles | ApplyPatch | MakeTag | Merge | Pick | Rebase
 
 
-class Made(Struct, tag=True):
+class OperationResult(Struct, tag=True):
     """The result of an operation: the ref's new value, and the pack of any new objects."""
 
     oid: bytes
-    answer: Answer
+    answer: OperationResponse
     lfs_files: dict[int, Pointer] = field(default_factory=dict)  # by the action with the content
     pack: IngestResult | None = None
 
 
-class Operate(Job[Made | Conflicts]):
+class RunOperation(Job[OperationResult | Conflicts]):
     """The job that runs an operation, such as a commit or a merge, and packs its new objects.
 
     It raises an error if the operation is refused, or if the new pack fails the checks of `Ingest`.
@@ -173,7 +173,7 @@ class Operate(Job[Made | Conflicts]):
     file_rules: Sequence[FileRule] = ()  # of `ref`
     keeps: bytes | None = None  # the value of `ref`, if a tag must stay and a branch only advance
 
-    def run(self, context: JobContext) -> Made | Conflicts:
+    def run(self, context: JobContext) -> OperationResult | Conflicts:
         """Runs a commit, tag, merge or similar operation, and returns the ref's new value with a
         verified pack, or the conflicts.
         """
@@ -182,12 +182,12 @@ class Operate(Job[Made | Conflicts]):
         if isinstance(self.operation, CommitFiles | MakeTag):
             made = self.operation.make(objects)
         elif isinstance(self.operation, Fetch | ApplyPatch):
-            made = Made(*self.operation.make(objects))
+            made = OperationResult(*self.operation.make(objects))
         else:
             combined = combine(objects, self.operation, self.folder, self.file_rules)
             if isinstance(combined, Conflicts):
                 return combined
-            made = Made(*combined)
+            made = OperationResult(*combined)
         self._check_kept(objects, made.oid)
 
         # The pack is verified against the repository alone, so it never depends on the source.
@@ -198,7 +198,7 @@ class Operate(Job[Made | Conflicts]):
                     count = objects.write_pack(file)
                 else:
                     usable, disk = self._usable(own), DiskReserve(self.upload, self.reserve_bytes)
-                    count = write_needed(file, objects, made.oid, usable, disk, own.limits)
+                    count = write_needed_objects(file, objects, made.oid, usable, disk, own.limits)
             if count:
                 ingest = Ingest(self.upload, [(self.ref, made.oid)], self.fsck, fork=self.fork)
                 if context.repository.source is None:  # else they may be trees of the source
@@ -282,15 +282,15 @@ class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
         return [self.folder]
 
 
-def make_small(
+def run_small_operation(
     packs: PackSet,
     ref: bytes,
     operation: CommitFiles | MakeTag,
     limits: StorageLimits,
     fsck: FsckPolicy,
-) -> Made:
+) -> OperationResult:
     """Creates a small commit or tag in this process's memory, with the same result as the worker
-    job `Operate`. Call it inside `read_budget.at_once`.
+    job `RunOperation`. Call it inside `read_budget.at_once`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """
@@ -317,7 +317,7 @@ def _reaches(objects: NewObjects, tip: bytes, ancestor: bytes) -> bool:
     return any(ancestor in merge_bases(objects.stored, ancestor, [oid]) for oid in stored)
 
 
-def _pass_on_warnings(pack: IngestResult | None, answer: Answer) -> None:
+def _pass_on_warnings(pack: IngestResult | None, answer: OperationResponse) -> None:
     """Adds the warnings that a push of these objects would get to the answer."""
     if pack and pack.warnings:
         answer["warnings"] = [*answer.get("warnings", ()), *pack.warnings[:_FSCK_WARNINGS_MAX]]

@@ -23,7 +23,7 @@ from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import first_warnings
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.files import check_path, message_warnings, submodule_commit
-from quorepo.storage.operations.merging import Answer
+from quorepo.storage.operations.merging import OperationResponse
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.patch_mails import (
     file_patches_of_mail,
@@ -67,7 +67,7 @@ class ApplyPatch(Struct, tag=True):
     bytes_max: int
     unambiguous: bool = False  # refuses a hunk that could mean two places
 
-    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+    def make(self, objects: NewObjects) -> tuple[bytes, OperationResponse]:
         """Commits the patch, and returns the new tip and the answer. Raises InvalidArgument (a
         corrupt patch), LimitExceeded, Rejected (it does not apply)."""
         content = self.content_file.read_bytes() if self.content_file else self.small_content
@@ -86,7 +86,7 @@ class ApplyPatch(Struct, tag=True):
         else:
             self._commit_mails(patcher, text)
         (tip,) = patcher.parents
-        answer: Answer = {"commit": tip.hex(), "tree": patcher.tree.hex()}
+        answer: OperationResponse = {"commit": tip.hex(), "tree": patcher.tree.hex()}
         warnings = first_warnings(patcher.warnings)
         warnings += dirty_files(objects.history, patcher.tree, patcher.changed)
         warnings += unportable_paths(objects.history, old_tree, patcher.tree)

@@ -22,7 +22,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.log_walk import LogQuery, commits_of
 from quorepo.storage.history.text.commit_text import commit_text
 from quorepo.storage.operations.conflicts import Conflict, named
-from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import rewritten
@@ -49,7 +49,7 @@ class Replay:
     """
 
     def __init__(
-        self, objects: NewObjects, contents: Contents, commits: Sequence[bytes], onto: bytes,
+        self, objects: NewObjects, contents: ContentMerger, commits: Sequence[bytes], onto: bytes,
         known: bytes, growths: dict[bytes, Growth],
     ) -> None:  # fmt: skip
         """Prepares to replay `commits` on `onto`. The search for reverts skips what commit `known`
@@ -76,7 +76,7 @@ class Replay:
         """Merges the change of the replayed commit number `index` into `tree`, and returns the new
         tree or the conflicts; None if `tree` has that change already.
 
-        Raises as `ThreeWay.check_carried`.
+        Raises as `ThreeWay.check_carried_edits`.
         """
         commit = self._commits[index]
         before, after = self._before(commit), self._objects.tree_of(commit)
@@ -110,7 +110,7 @@ class Replay:
         self._has_applied = True
         self._replayed_paths.update(self._paths(commit))
         if isinstance(made, bytes):
-            trees.check_carried()
+            trees.check_carried_edits()
             self._warn_of_revert(commit)
         return made
 

@@ -14,9 +14,9 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.operations.moves import (
     Move,
     RenameBudget,
+    added_to_moved_folders,
     find_moves,
     folders_above,
-    left_behind,
     moved_folders,
 )
 
@@ -103,14 +103,16 @@ class TargetMoves:
             moves[path] = Move((new,), is_certain=True)
         return mine, moves
 
-    def left_behind(self, ancestor: bytes, changes: Sequence[Change]) -> dict[bytes, list[bytes]]:
+    def added_to_moved_folders(
+        self, ancestor: bytes, changes: Sequence[Change]
+    ) -> dict[bytes, list[bytes]]:
         """Returns, by folder, the files that `changes` add to folders that the target branch has
         renamed.
         """
         above = {one for c in changes if c.old is None for one in folders_above(c.path)}
         gone = {one for one in above if self.at(self._start, one) and not self.at(self._onto, one)}
         moved = {one for one in gone if self.at(ancestor, one) and one in self._folders}
-        return left_behind(self._history, self._onto, moved, changes)
+        return added_to_moved_folders(self._history, self._onto, moved, changes)
 
     @functools.cached_property
     def _folders(self) -> set[bytes]:

@@ -27,14 +27,14 @@ from quorepo.storage.operations.conflicts import (
     check_no_markers,
     named,
 )
-from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.operations.moves import (
     Move,
     RenameBudget,
+    added_to_moved_folders,
     find_moves,
-    left_behind,
     moved_folders,
 )
 from quorepo.storage.operations.new_objects import NewObjects
@@ -55,7 +55,7 @@ class ThreeWay:
     """Merges trees three-way, path by path. One instance does all merges of an operation."""
 
     def __init__(
-        self, objects: NewObjects, contents: Contents, file_rules: Sequence[FileRule] = ()
+        self, objects: NewObjects, contents: ContentMerger, file_rules: Sequence[FileRule] = ()
     ) -> None:
         self.warnings: list[str] = []  # of all calls of `merge`
         self._objects = objects
@@ -78,9 +78,9 @@ class ThreeWay:
         """Merges the trees, and returns the id of the result, or else the conflicts sorted by path.
 
         The attributes of `ours` hold, because git reads them from the work tree. `moved` has the
-        new paths of files that the caller has moved in `theirs`. Call `check_carried` before the
-        tree goes into a commit. Raises InvalidArgument or Rejected if `resolved` does not settle
-        the conflicts.
+        new paths of files that the caller has moved in `theirs`. Call `check_carried_edits` before
+        the tree goes into a commit. Raises InvalidArgument or Rejected if `resolved` does not
+        settle the conflicts.
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
         tree = merge.run(ancestor, theirs, self._budget, known)
@@ -110,7 +110,7 @@ class ThreeWay:
         self._carried_in_bases += merge.carried_edits({})
         return tree
 
-    def check_carried(self) -> None:
+    def check_carried_edits(self) -> None:
         """Raises PermissionDenied if rename detection in the last `merge` applied the edit of an
         unprotected file to a protected one.
         """
@@ -134,7 +134,7 @@ class ThreeWay:
 
 class _Merge:
     def __init__(
-        self, objects: NewObjects, contents: Contents, ours: bytes, work_tree: bytes, *,
+        self, objects: NewObjects, contents: ContentMerger, ours: bytes, work_tree: bytes, *,
         is_base: bool,
     ) -> None:  # fmt: skip
         self.conflicts: dict[bytes, Conflict] = {}
@@ -183,10 +183,14 @@ class _Merge:
             self._follow(path, mine.get(path), others.get(path))
         self._resolve()
 
-        left = {} if narrowed else left_behind(history, ours, moved_folders(of_ours), of_theirs)
+        left = (
+            {}
+            if narrowed
+            else added_to_moved_folders(history, ours, moved_folders(of_ours), of_theirs)
+        )
         if known:
-            left |= known.left_behind(ancestor, of_theirs)
-        left |= left_behind(history, theirs, moved_folders(of_theirs), of_ours)
+            left |= known.added_to_moved_folders(ancestor, of_theirs)
+        left |= added_to_moved_folders(history, theirs, moved_folders(of_theirs), of_ours)
         self.warnings = [
             f"one side moved the folder {shown(folder)}, but what the other side added stays "
             f"there: {named(paths)}"

@@ -53,7 +53,7 @@ class Connectivity:
         if known != type_num:
             raise _mismatch(oid, known, type_num)
 
-    def arrive(self, oid: bytes, type_num: int) -> None:
+    def add_object(self, oid: bytes, type_num: int) -> None:
         """Records that the pushed pack contains an object, which satisfies earlier references to
         it. Raises CorruptPack if a reference gave it another type.
         """
@@ -64,7 +64,7 @@ class Connectivity:
             raise _mismatch(oid, type_num, expected)
         self._referred[self._objects[oid]] = 1
 
-    def settle(self) -> None:
+    def check_references(self) -> None:
         """Checks at the end that the repository has each referenced object that the pack lacks.
         Raises CorruptPack; its metadata `missing` and `missing_type` name an absent object."""
         for oid, type_num in self._open.items():

@@ -121,7 +121,7 @@ def can_be_relaxed(message_id: str) -> bool:
     return message_id not in _FATAL
 
 
-def way_out(path: str, message_id: str) -> str:
+def advice_for(path: str, message_id: str) -> str:
     """Returns the next step after a refusal: the setting that allows this flaw, if one does."""
     if not message_id or not can_be_relaxed(message_id):
         return ""

@@ -66,7 +66,7 @@ def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
     raise NeedsExcerpt(job, objects.description)
 
 
-def keep_excerpt[T](budget: ThreadBudget, job: Excerpt[T], found: T) -> bool:
+def cache_excerpt[T](budget: ThreadBudget, job: Excerpt[T], found: T) -> bool:
     """Stores a worker's result in the read's budget, for the retry of the read. Returns False if it
     then holds too much.
     """

@@ -4,7 +4,7 @@ A job is a subclass of `Job`: its fields are the request, and `run` returns the 
 both, and the receiver validates every message against the type that it expects. A worker parses
 hostile packs, so its messages never choose a class to build: no pickle.
 
-    to the worker     its limits, once; then `Order` and the job, for each job
+    to the worker     its limits, once; then `JobHeader` and the job, for each job
     from the worker   `Ready`, once; then any number of `Progressed`, and `Finished` or `Failed`
 """
 
@@ -87,7 +87,7 @@ class Job[T](Struct, forbid_unknown_fields=True):
         return result
 
 
-class Order(Struct):
+class JobHeader(Struct):
     """The message that tells a worker the class and repository of the job in the next frame.
 
     The worker imports the job's module on first use. It also remembers the pack lists of earlier
@@ -103,7 +103,7 @@ class Order(Struct):
     @classmethod
     def of(
         cls, job: Job[Any], repository: PackSetDescription, known: PackLists | None = None
-    ) -> Order:
+    ) -> JobHeader:
         """Builds the message for a job, omitting the pack digests that the worker already knows
         from `known`.
 

@@ -19,7 +19,7 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 _IDLE_S: Final = 30.0
 
 
-class KeptWorker:
+class ReusedWorker:
     """One worker process that is reused for short jobs. It runs one at a time; others wait."""
 
     def __init__(self, limits: StorageLimits, idle_s: float = _IDLE_S) -> None:

@@ -63,7 +63,7 @@ def has_capacity(count_max: int, holders: Collection[str], caller: str) -> bool:
     return shares.has_capacity(caller)
 
 
-class _Tally:
+class _SlotCounts:
     """Counts the slots that each caller holds.
 
     A user may call under several names (see `named`). Their slots also count for the user.
@@ -85,7 +85,7 @@ class _Tally:
         return self._held.get(caller, 0)
 
 
-class Shares(_Tally):
+class Shares(_SlotCounts):
     """Shares a limited number of slots fairly among callers, and refuses instead of queueing."""
 
     def __init__(self, count_max: int, *, has_reserve: bool = True) -> None:
@@ -115,7 +115,7 @@ class Shares(_Tally):
         self.add(caller, 1)
         return True
 
-    def give_back(self, caller: str) -> None:
+    def release(self, caller: str) -> None:
         """Frees one of the slots that `caller` holds."""
         self.add(caller, -1)
 
@@ -126,14 +126,14 @@ def is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-class LineHooks(NamedTuple):
-    """The callbacks through which a fair queue (`Line`) interacts with the server that uses it."""
+class QueueHooks(NamedTuple):
+    """The callbacks through which a `FairQueue` interacts with the server that uses it."""
 
     has_client_left: Callable[[], bool] = is_cancelled  # asked by the task that frees a slot
     on_overtake: Callable[[], None] = lambda: None  # a slot was given to the newest request
 
 
-NO_HOOKS: Final = LineHooks()
+NO_HOOKS: Final = QueueHooks()
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -178,7 +178,7 @@ class _CallerQueue[Slot]:
         return waiter.scope[:1] if self.user_ended_s > waiter.joined_s else ()
 
 
-class Line[Slot]:
+class FairQueue[Slot]:
     """A fair queue for slots: the waiting user that holds the fewest slots is next."""
 
     def __init__(
@@ -186,7 +186,7 @@ class Line[Slot]:
         each_max: int,
         waiting_max: int,
         on_refusal: Callable[[], None] = lambda: None,
-        hooks: LineHooks = NO_HOOKS,
+        hooks: QueueHooks = NO_HOOKS,
     ) -> None:
         """Creates a queue for slots, of which one user holds at most `each_max` at a time."""
         self._each_max = each_max
@@ -195,7 +195,7 @@ class Line[Slot]:
         self._hooks = hooks
         self._order = QueueOrder()
         self._queues: dict[str, _CallerQueue[Slot]] = {}  # in the order of their callers' turns
-        self.held = _Tally()
+        self.held = _SlotCounts()
         self.length = 0
 
     @property
@@ -332,10 +332,10 @@ class Slots:
     the queue or the wait. One event loop owns it."""
 
     def __init__(
-        self, count_max: int, hooks: LineHooks = NO_HOOKS, *, has_reserve: bool = True
+        self, count_max: int, hooks: QueueHooks = NO_HOOKS, *, has_reserve: bool = True
     ) -> None:
         self.shares = Shares(count_max, has_reserve=has_reserve)
-        self.line: Line[None] = Line(sys.maxsize, sys.maxsize, hooks=hooks)
+        self.line: FairQueue[None] = FairQueue(sys.maxsize, sys.maxsize, hooks=hooks)
 
     def ask(self, caller: str) -> Waiter[None]:
         """Requests a slot and returns the waiter, which the caller must later pass to `end`."""
@@ -350,7 +350,7 @@ class Slots:
         if waiter.given.cancelled() or not waiter.given.done():
             self.line.leave(waiter)
             return
-        self.shares.give_back(waiter.caller)
+        self.shares.release(waiter.caller)
         self.line.ended(waiter)
         while (first := self.line.first(self.shares.has_capacity)) is not None:
             self._give(first)
@@ -385,7 +385,7 @@ class FairSemaphore:
         extra: int,
         patience_s: float,
         on_refusal: Callable[[], None] = lambda: None,
-        hooks: LineHooks = NO_HOOKS,
+        hooks: QueueHooks = NO_HOOKS,
     ) -> None:
         """Creates `count` regular slots and `extra` more. `what` names the waiters in errors.
 
@@ -394,11 +394,11 @@ class FairSemaphore:
         no slot `about` the same thing may have a further one, but not the last.
         """
         self._free, self._extra_free = count, extra
-        self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal, hooks)
+        self._line: FairQueue[bool] = FairQueue(count + extra, waiting_max, on_refusal, hooks)
         self._what = what
         self._patience_s = patience_s
         self._impatient: set[Waiter[bool]] = set()
-        self._extras = _Tally()
+        self._extras = _SlotCounts()
         self._holders: set[Waiter[bool]] = set()
 
     @contextlib.asynccontextmanager

@@ -7,7 +7,7 @@ from typing import Any
 from quorepo.storage.operations.merging import Merge, Pick, Rebase
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import decode, encode
-from quorepo.storage.workers.jobs import Job, JobContext, Order
+from quorepo.storage.workers.jobs import Job, JobContext, JobHeader
 
 
 class UnknownJob(Job[None]):
@@ -33,6 +33,6 @@ def sent[T](value: T) -> T:
 
 def run_job[T](job: Job[T], repository: PackSetDescription) -> T:
     """Runs a job here. The job and its result are encoded and decoded as for a worker."""
-    order = sent(Order.of(job, repository))
+    order = sent(JobHeader.of(job, repository))
     result = order.decode_job(encode(job)).run(JobContext(order.whole_repository({})))
     return job.decode_result(encode(result))

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.operations.merging import Answer
+from quorepo.storage.operations.merging import OperationResponse
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.patching import ApplyPatch
 from quorepo.storage.packs.pack_set import PackSet
@@ -53,7 +53,9 @@ class Patching:
     def oid(self, revision: str) -> str:
         return self.run("rev-parse", revision).decode().strip()
 
-    def ours(self, base: str, patch: bytes, *, mails: bool = False, **limits: int) -> Answer:
+    def ours(
+        self, base: str, patch: bytes, *, mails: bool = False, **limits: int
+    ) -> OperationResponse:
         author, parents = b"" if mails else _COMMITTER, [bytes.fromhex(base)]
         spec = ApplyPatch(parents, None, patch, author, _COMMITTER, b"m", False, **_LIMITS | limits)
         return spec.make(NewObjects(self._packs))[1]

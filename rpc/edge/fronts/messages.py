@@ -16,7 +16,7 @@ from quorepo.rpc.edge.metrics import Figure
 from quorepo.rpc.edge.request.read_slots import ReadKind
 from quorepo.rpc.edge.ssh.commands import Session
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.workers.jobs import Order
+from quorepo.storage.workers.jobs import JobHeader
 
 StopStep = Literal["stop_listening", "close", "flush"]
 
@@ -34,7 +34,7 @@ class ChannelData(Message[None]):
 class RunJob(Message[bytes]):
     """Runs a job in a worker, and returns its encoded result."""
 
-    order: Order
+    order: JobHeader
     job: bytes
     negotiation_key: bytes = b""  # equal negotiations run once
     query_on: str = ""  # a path: the job waits with the queries, and not with the fetches

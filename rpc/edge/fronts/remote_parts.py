@@ -36,7 +36,7 @@ from quorepo.storage.git.protocol.fetch_request import Negotiation
 from quorepo.storage.history.streams import WriteStream
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import encode
-from quorepo.storage.workers.jobs import Job, Order
+from quorepo.storage.workers.jobs import Job, JobHeader
 
 _claims = itertools.count()
 
@@ -63,7 +63,7 @@ class RemoteBuilds:
         **how: Any,
     ) -> T:
         """Has the edge run a job in a worker, and returns its result."""
-        asked = messages.RunJob(Order.of(job, repository), encode(job), **how)
+        asked = messages.RunJob(JobHeader.of(job, repository), encode(job), **how)
         asked.reports_progress = progress is not None
         try:
             return job.decode_result(await self.link.call(asked, progress))

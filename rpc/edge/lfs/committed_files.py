@@ -27,7 +27,7 @@ from quorepo.storage.errors import QuorepoError
 from quorepo.storage.history.lfs.lfs_jobs import FindPointers
 from quorepo.storage.history.rules.rule_jobs import NewPack
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.operations.operation_jobs import CommitFiles, Made
+from quorepo.storage.operations.operation_jobs import CommitFiles, OperationResult
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _COPIED_AT_ONCE = 8
@@ -50,7 +50,7 @@ class CommittedFiles:
     limits: StorageLimits
 
     async def upload(
-        self, view: RepositoryView, ref: bytes, made: Made, commit: CommitFiles
+        self, view: RepositoryView, ref: bytes, made: OperationResult, commit: CommitFiles
     ) -> None:
         """Stores, as LFS files, the contents that the new commit `made` has replaced with pointers.
         Raises as `bring`.
@@ -65,7 +65,7 @@ class CommittedFiles:
             view, ref, made, [*actions], lambda file: self.lfs_files.put(view, file, pieces(file))
         )
 
-    async def bring(self, view: RepositoryView, ref: bytes, made: Made) -> None:
+    async def bring(self, view: RepositoryView, ref: bytes, made: OperationResult) -> None:
         """Copies LFS files from the other repository that an operation, such as a merge from a
         fork, takes commits from: those that the commits added to `ref` point to, if it has them.
 
@@ -94,7 +94,7 @@ class CommittedFiles:
         self,
         view: RepositoryView,
         ref: bytes,
-        made: Made,
+        made: OperationResult,
         files: list[LfsFile],
         put: Callable[[LfsFile], Awaitable[None]],
     ) -> None:
@@ -111,7 +111,7 @@ class CommittedFiles:
                 if result is not None:
                     raise result
 
-    async def _check_rules(self, view: RepositoryView, ref: bytes, made: Made) -> None:
+    async def _check_rules(self, view: RepositoryView, ref: bytes, made: OperationResult) -> None:
         await self.directory.confirm()  # a rule that was lifted a moment ago must not refuse
         rules = rules_for(self.directory, caller(), Resource(view.path, view.repository_id))
         checks = self.rule_checker.begin(rules, [RefChange(ref, made.oid, view.refs.get(ref))])

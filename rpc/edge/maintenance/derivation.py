@@ -43,7 +43,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.processes.logs import fields
-from quorepo.storage.workers.kept_worker import KeptWorker
+from quorepo.storage.workers.kept_worker import ReusedWorker
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ class Derivation:
         """
         self._reads.on_new_view = self.check
         self._reads.loads.on_loaded = self._check_after_load
-        worker = KeptWorker(self._limits)
+        worker = ReusedWorker(self._limits)
 
         async def step() -> None:
             try:
@@ -182,7 +182,7 @@ class Derivation:
         )
 
     async def _derive(
-        self, worker: KeptWorker, job: Derive, repository: PackSetDescription
+        self, worker: ReusedWorker, job: Derive, repository: PackSetDescription
     ) -> None:
         started = time.monotonic()
         result = "failed"

@@ -39,7 +39,7 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.kept_worker import KeptWorker
+from quorepo.storage.workers.kept_worker import ReusedWorker
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class PackSwitch:
         self.lock = asyncio.Lock()  # one long run at a time on a node
         self.taken: set[bytes] = set()  # the packs of that run
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._long_worker, self._short_worker = KeptWorker(limits), KeptWorker(limits)
+        self._long_worker, self._short_worker = ReusedWorker(limits), ReusedWorker(limits)
         self.running: list[tuple[str, str]] = []  # kind and path of the runs that work or wait
 
     async def close(self) -> None:

@@ -24,8 +24,8 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.maintenance.maintenance_plan import (
     REPACK_BYTES_MIN,
-    Bound,
     PackSize,
+    RewriteLimit,
     grouped_by_age,
     own_packs,
     smallest,
@@ -123,14 +123,16 @@ class Repacks:
         """
         self._checked[view.repository_id, digest] = view.row.counter
 
-    async def bound(self) -> Bound:
+    async def bound(self) -> RewriteLimit:
         """Returns how many bytes a repack may rewrite now, given the configured limit, the free
         disk space and the tier's backlog.
         """
         # The old packs stay on the disk for a while, and pushes must keep their space.
         usable_bytes = (self._disk.free_bytes() - 2 * self._disk.reserve_bytes) // 4
         backlog_budget = await self._pack_switch.backlog_budget()
-        return Bound(min(self._settings.consolidation_bytes_max, usable_bytes, backlog_budget))
+        return RewriteLimit(
+            min(self._settings.consolidation_bytes_max, usable_bytes, backlog_budget)
+        )
 
     def _searched_bytes(self, repository_id: str, digest: bytes) -> int | None:
         path, _ = self._states.layout(GROUP_STORAGE).pack_paths(repository_id, digest)

@@ -32,7 +32,7 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.protocol.fetch_request import FetchRequest
 from quorepo.storage.history.lfs.lfs_jobs import FindPointers
-from quorepo.storage.history.outbound.mirror_jobs import StepsTo, TipsBeyond
+from quorepo.storage.history.outbound.mirror_jobs import PushSteps, TipsContaining
 from quorepo.storage.history.queries import Forced
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.workers.jobs import Job
@@ -261,7 +261,7 @@ class _Transfer:
         refs, theirs = self._view.refs, self._theirs
         steps = [refs[name]]
         if not name.startswith(_TAGS):  # a client that has fetched a tag keeps that value
-            job = StepsTo(refs[name], theirs.get(name), list(set(theirs.values())))
+            job = PushSteps(refs[name], theirs.get(name), list(set(theirs.values())))
             steps = await self._ask_worker(job)
 
         done, count = 0, max(1, len(steps) // 2)
@@ -283,7 +283,7 @@ class _Transfer:
         reason = f"{steps[done].hex()} does not fit into one push ({_REMEDY}): {self._sizes.reason}"
         self._unfit.add(name)
         waiting = {n: refs[n] for n in self._updates if theirs.get(n) != refs[n]}
-        beyond = await self._ask_worker(TipsBeyond(steps[done], list(set(waiting.values()))))
+        beyond = await self._ask_worker(TipsContaining(steps[done], list(set(waiting.values()))))
         for other, tip in waiting.items():
             if tip in beyond and other not in self.left_alone:
                 self.left_alone[other] = f"refused: {reason}"

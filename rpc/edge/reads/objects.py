@@ -105,7 +105,7 @@ def blob_size(history: History, view: RepositoryView, oid: bytes) -> int:
         NotFound: no such object, or the caller may not read it by its id.
         InvalidArgument: another kind of object.
     """
-    kind = view.packs.object_type(oid) if history.nameable([oid]) else None
+    kind = view.packs.object_type(oid) if history.readable_ids([oid]) else None
     if kind is None:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
     if kind != BLOB:
@@ -156,7 +156,7 @@ def _check_tree(history: History, tree: bytes) -> None:
         return
 
     content = history.read(tree)[1]
-    history.hold(len(content))
+    history.charge_memory(len(content))
     try:
         list(parse_tree(content, history.hash_bytes))
     except (ObjectFormatException, ValueError) as error:

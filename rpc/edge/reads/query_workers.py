@@ -21,7 +21,7 @@ from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, LineHooks
+from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, QueueHooks
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _OWN_PROCESSES: Final = 3  # at a time; each needs memory, and opens the repository's packs
@@ -58,7 +58,7 @@ class QueryWorkers:
         queue_max: int,
         limits: StorageLimits,
         on_refusal: Callable[[], None],
-        hooks: LineHooks = NO_HOOKS,
+        hooks: QueueHooks = NO_HOOKS,
     ) -> None:
         """`workers` is the node's pool, of size `count`; at most `queue_max` queries wait."""
         self._workers = workers

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import AbsentPack, LimitExceeded, Unavailable
 from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once
-from quorepo.storage.workers.excerpts import NeedsExcerpt, keep_excerpt
+from quorepo.storage.workers.excerpts import NeedsExcerpt, cache_excerpt
 
 _READER_THREADS = 4
 _LOADS_MAX = 5  # for one read, which may open two repositories
@@ -143,7 +143,7 @@ class States:
 
             self._metrics.queries.labels(job.name, "worker").inc()
             found = await self.queries.run(job, repository, query_on=repository.repository_id)
-            if not keep_excerpt(budget, job, found):
+            if not cache_excerpt(budget, job, found):
                 raise ReadTooLarge
 
     async def _with_packs[T](

@@ -131,7 +131,7 @@ class VisibleCommits:
                     raise _unknown(base) from None
             # Steps lead only to objects that `start` reaches.
             history.spend(len(steps))
-            found = revisions.stepped(history, start, name, len(base))
+            found = revisions.apply_suffixes(history, start, name, len(base))
             if not peels and (not steps or history.objects.object_type(found) == TAG):
                 return found
             return revisions.peel(history, found, COMMIT)[0]

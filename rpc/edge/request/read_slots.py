@@ -14,7 +14,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, LineHooks
+from quorepo.storage.workers.shares import NO_HOOKS, FairSemaphore, QueueHooks
 
 ReadKind = Literal["pages", "large files", "archives", "LFS files"]
 
@@ -46,7 +46,7 @@ class ReadSlots:
     """
 
     def __init__(
-        self, calls_max: int, anonymous_pages_max: int, hooks: LineHooks = NO_HOOKS
+        self, calls_max: int, anonymous_pages_max: int, hooks: QueueHooks = NO_HOOKS
     ) -> None:
         semaphore = functools.partial(FairSemaphore, hooks=hooks)
 

@@ -27,7 +27,14 @@ from quorepo.rpc.edge.request.request_context import (
 )
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.external_calls import DaemonThreads
-from quorepo.storage.workers.shares import FairSemaphore, LineHooks, Shares, Slots, Waiter, admitted
+from quorepo.storage.workers.shares import (
+    FairSemaphore,
+    QueueHooks,
+    Shares,
+    Slots,
+    Waiter,
+    admitted,
+)
 
 _TURN_PATIENCE_S = 30.0
 _REVIEW_INTERVAL_S = 1.0  # so soon a waiting push notices a stop or a lost grant
@@ -38,11 +45,11 @@ class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
 
 
-def line_hooks(metrics: EdgeMetrics, queue: str) -> LineHooks:
+def line_hooks(metrics: EdgeMetrics, queue: str) -> QueueHooks:
     """Returns the functions with which a fair queue detects clients that left, and counts requests
     served out of order. `queue` is its label in the metrics.
     """
-    return LineHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
+    return QueueHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
 
 
 class FairThreads:
@@ -171,7 +178,7 @@ class RequestSlots:
                 try:
                     await self._wait(waiter)
                 finally:
-                    self._waiting.give_back(waiter.caller)
+                    self._waiting.release(waiter.caller)
             with admitted():
                 yield
         finally:

@@ -14,7 +14,7 @@ from quorepo.rpc.edge.web.kept_answers import KeptAnswers
 from quorepo.rpc.edge.web.optional_answers import optional_answer
 from quorepo.rpc.edge.web.spots import Spot
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log.folder_commits import FolderCommits, Traced
+from quorepo.storage.history.log.folder_commits import FolderCommits, FolderProgress
 
 _SEARCH_S = 3.0
 _KEPT_BYTES = 8 * 1024 * 1024
@@ -31,7 +31,7 @@ class LastCommits:
 
     def __init__(self, history: HistoryReads, memory: MemoryCaches) -> None:
         self._history = history
-        self._kept: KeptAnswers[tuple[Traced, dict[bytes, Summary]]]
+        self._kept: KeptAnswers[tuple[FolderProgress, dict[bytes, Summary]]]
         self._kept = KeptAnswers(memory, _KEPT_BYTES)
 
     async def of_entry(self, spot: Spot) -> Summary | None:

@@ -16,13 +16,13 @@ from collections.abc import AsyncIterator, Hashable
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import NO_HOOKS, Line, LineHooks, Waiter, has_capacity
+from quorepo.storage.workers.shares import NO_HOOKS, FairQueue, QueueHooks, Waiter, has_capacity
 
 
-class _Line(Line[None]):
+class _Line(FairQueue[None]):
     """The queue of the writers of one branch, and the writer that has the turn."""
 
-    def __init__(self, hooks: LineHooks) -> None:
+    def __init__(self, hooks: QueueHooks) -> None:
         super().__init__(1, sys.maxsize, hooks=hooks)
         self.holder: Waiter[None] | None = None
 
@@ -36,7 +36,7 @@ class _Line(Line[None]):
 class BranchQueues:
     """Queues this node's writers of each branch, so they take turns; lives in one event loop."""
 
-    def __init__(self, turn_s: float, waiting_max: int, hooks: LineHooks = NO_HOOKS) -> None:
+    def __init__(self, turn_s: float, waiting_max: int, hooks: QueueHooks = NO_HOOKS) -> None:
         """A turn stops blocking others after `turn_s`. A line holds `waiting_max` writers, plus a
         reserve for other users."""
         self._turn_s = turn_s

@@ -25,8 +25,8 @@ from quorepo.storage.errors import Rejected
 from quorepo.storage.history.rules.misnamed_refs import (
     FindMisnamed,
     Ref,
+    misleading_id,
     misnamed_warning,
-    other_id,
 )
 from quorepo.storage.history.rules.rule_jobs import NewPack
 from quorepo.storage.limits import StorageLimits
@@ -111,7 +111,7 @@ class CommitNames:
         refs: Sequence[Ref],
         packs: Sequence[log_pb2.PackAddition],
     ) -> list[Ref]:
-        if not (suspects := [ref for ref in refs if other_id(*ref)]):
+        if not (suspects := [ref for ref in refs if misleading_id(*ref)]):
             return []
         states, tips = self.reads.states, None
         if target.view is None:
@@ -142,5 +142,5 @@ def _named_like_ids(state: Connection, repository_id: str) -> list[Ref]:
         ref
         for start in (b"refs/heads/", b"refs/tags/")
         for ref in state.execute(query, (repository_id, start + b"0", start + b"g", len(start)))
-        if other_id(*ref)
+        if misleading_id(*ref)
     ]

@@ -49,17 +49,24 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.carried_edits import FileRule
 from quorepo.storage.operations.conflicts import Texts
-from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts, Merge, Pick, Rebase
+from quorepo.storage.operations.merging import (
+    CleanMerge,
+    Conflicts,
+    Merge,
+    OperationResponse,
+    Pick,
+    Rebase,
+)
 from quorepo.storage.operations.operation_jobs import (
     CheckMerge,
     CommitFiles,
     Fetch,
-    Made,
     MakeTag,
-    Operate,
     Operation,
+    OperationResult,
     Refused,
-    make_small,
+    RunOperation,
+    run_small_operation,
 )
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -79,7 +86,7 @@ class Built:
 
     new: bytes | None  # None deletes the ref
     expected: bytes | None  # None: the ref must not exist
-    answer: Answer
+    answer: OperationResponse
     packs: Sequence[log_pb2.PackAddition] = ()
     object_format: ObjectFormat | None = None  # which an undecided repository takes; None: SHA-1
     # These are as in `Verified`.
@@ -89,7 +96,9 @@ class Built:
     missing_lfs_option: MissingLfsOption = "absent"
 
     @classmethod
-    def of(cls, made: Made, expected: bytes | None, taken: Sequence[bytes] = ()) -> Built:
+    def of(
+        cls, made: OperationResult, expected: bytes | None, taken: Sequence[bytes] = ()
+    ) -> Built:
         """Combines the objects of a server-side commit, merge or tag with the ref's expected old
         value, for the transaction that updates the ref.
         """
@@ -107,7 +116,7 @@ class Done:
     A retried request gets the response that was stored the first time.
     """
 
-    answer: Answer
+    answer: OperationResponse
     result: log_pb2.TransactionResult
     change: RefChange
 
@@ -386,11 +395,11 @@ class Operations:
         reserve_bytes: int,
         caller: Identity,
         keeps: bytes | None = None,
-    ) -> Made | Conflicts:
+    ) -> OperationResult | Conflicts:
         """Builds the objects of a commit, merge or tag, in a worker unless they are small. Only a
         worker's job needs a slot.
 
-        `keeps`: see `Operate`.
+        `keeps`: see `RunOperation`.
         """
         self._push_slots.check_open()
         self._transactions.backlog.check()
@@ -402,14 +411,16 @@ class Operations:
                     return self._make_at_once(view, ref, operation)
             async with self._push_slots.take():
                 fsck = self._fsck.policy(view.path).overrides
-                job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
+                job = RunOperation(
+                    operation, ref, view.layout.new_upload(), self._merge_folder(), fsck
+                )
                 job.reserve_bytes = reserve_bytes
                 job.keeps = keeps
                 job.file_rules = self._file_rules(view)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))
 
-                async def run(fork: RefValues | None) -> Made | Conflicts:
+                async def run(fork: RefValues | None) -> OperationResult | Conflicts:
                     job.fork = fork
                     timeout_s = self._limits.worker_timeout_s
                     return await self._workers.run(job, view.describe(), timeout_s)
@@ -420,7 +431,7 @@ class Operations:
 
     def _make_at_once(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
-    ) -> Made:
+    ) -> OperationResult:
         """Makes small objects on the event loop, at half a worker's cost. Raises TooMuchWork."""
         if isinstance(operation, CommitFiles) and (
             operation.content_file
@@ -432,7 +443,8 @@ class Operations:
             raise TooMuchWork
         fsck = self._fsck.policy(view.path)
         return at_once(
-            lambda: make_small(view.packs, ref, operation, self._limits, fsck), ReadBudget()
+            lambda: run_small_operation(view.packs, ref, operation, self._limits, fsck),
+            ReadBudget(),
         )
 
     async def check_merge(

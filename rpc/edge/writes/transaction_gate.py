@@ -50,7 +50,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, appended_bytes
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
-from quorepo.storage.history.rules.misnamed_refs import other_id
+from quorepo.storage.history.rules.misnamed_refs import misleading_id
 from quorepo.storage.workers.shares import Slots, admitted
 
 _BRANCHES = b"refs/heads/"
@@ -503,7 +503,7 @@ def _not_refused(changes: Sequence[RefChange], refused: Mapping[bytes, str]) -> 
 
 def _has_id_as_name(changes: Sequence[RefChange]) -> bool:
     """Returns whether a branch or tag is named like an object id other than its new value."""
-    return any(other_id(change.name, change.new) for change in changes)
+    return any(misleading_id(change.name, change.new) for change in changes)
 
 
 def _is_mostly_bases(view: RepositoryView | None) -> bool:

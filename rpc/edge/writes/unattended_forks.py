@@ -58,7 +58,7 @@ class UnattendedForks:
 
         def forget(_task: object) -> None:
             del self._running[key]
-            self._shares.give_back(user)
+            self._shares.release(user)
 
         self._running[key] = task
         task.add_done_callback(forget)

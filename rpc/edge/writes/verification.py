@@ -34,7 +34,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.connectivity import check_tips
-from quorepo.storage.verify.fsck_policy import HARMLESS, Severity, way_out
+from quorepo.storage.verify.fsck_policy import HARMLESS, Severity, advice_for
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.verify.ingest_job import Ingest, Ingested, IngestSeveral
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -272,7 +272,7 @@ class Verification:
             done = await self._verifier.ingest(job, target, self._on_progress)
         except CorruptPack as error:
             message_id = error.metadata.get("message_id", "")
-            error.next_step = way_out(terms.path, message_id) or error.next_step
+            error.next_step = advice_for(terms.path, message_id) or error.next_step
             raise
 
         self._ingested = done.pack

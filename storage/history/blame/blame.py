@@ -310,7 +310,7 @@ class _Work:
         key = origin, self._bytes_max
         try:
             self._history.spend()
-            sources = self._history.kept(key, lambda: self._earlier(origin, parents))
+            sources = self._history.cached_or_computed(key, lambda: self._earlier(origin, parents))
             for source in sources:
                 if source.blob == origin.blob:
                     self.suspect(source, wanted)
@@ -375,7 +375,7 @@ class _Work:
         return list(map(self.introduced, sources))
 
     def _differences(self, old: bytes, new: bytes) -> list[Hunk]:
-        return self._history.kept(old + new, lambda: self._compared(old, new))
+        return self._history.cached_or_computed(old + new, lambda: self._compared(old, new))
 
     def _compared(self, old: bytes, new: bytes) -> list[Hunk]:
         from quorepo.storage.history.diff.hunks import hunks  # loads pygit2, which is slow

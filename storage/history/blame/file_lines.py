@@ -74,7 +74,7 @@ class ReplacedLines(Query[Replaced]):
 
         if self.line > count_lines(_content(history, self.commit, self.path)):
             raise NotFound(f"the file has no line {self.line}")
-        history.need_graph()
+        history.require_commit_graph()
         [origin] = blame(history, self.commit, self.path, self.line, self.line, self.bytes_max)
         if origin.previous is None:
             raise NotFound(f"the file has no version before line {self.line} was written")

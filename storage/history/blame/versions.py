@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log.first_parents import FirstParents, line_with, lines_of
+from quorepo.storage.history.log.first_parents import (
+    FirstParents,
+    first_parent_walkers,
+    walker_with,
+)
 
 _REMEMBERED_OF = 16  # the first and every 16th commit that leaves a file as it is
 _STEPS_OF_ONE = 4  # commits that leave the file as it is cost as much as reading one tree
@@ -19,23 +23,23 @@ class Versions:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._lines = lines_of(history, only_closed=True)
+        self._lines = first_parent_walkers(history, only_closed=True)
 
     def at(self, commit: bytes, path: bytes) -> tuple[bytes, bytes] | None:
         """Returns (mode, id) of the entry at a path in a commit, or None."""
-        return self._history.found_at(self._history.commit(commit).tree, path)
+        return self._history.uncached_entry(self._history.commit(commit).tree, path)
 
     def since(self, commit: bytes, path: bytes, blob: bytes) -> bytes:
         """Returns the commit that introduced `blob` at `path`. Like git, it walks back from
         `commit`, always to the first parent that has the same blob there."""
-        if found := line_with(self._lines, commit):
+        if found := walker_with(self._lines, commit):
             return self._since_by_table(*found, path, blob)
         return self._walked(commit, path, blob)
 
     def before(self, commit: bytes, blob: bytes) -> tuple[bytes, bytes] | None:
         """Returns the commit's only parent and the previous version of `blob` in it. Returns None
         if there is none, or if the tables of changes cannot tell."""
-        if (found := line_with(self._lines, commit)) is None:
+        if (found := walker_with(self._lines, commit)) is None:
             return None
         line, rank = found
         number = line.number(blob)
@@ -84,9 +88,9 @@ class Versions:
                     break
             else:
                 break
-            if line_with(self._lines, oid):
+            if walker_with(self._lines, oid):
                 oid = self.since(oid, path, blob)
                 break
         oid = since.get(oid, oid)
-        history.remember(path, passed[::_REMEMBERED_OF], oid)
+        history.record_unchanged(path, passed[::_REMEMBERED_OF], oid)
         return oid

@@ -99,12 +99,14 @@ def changed_paths(
             continue
         before, after = history.tree(old_tree), history.tree(new_tree)
         history.spend((len(before) + len(after)) // ENTRIES_PER_STEP)
-        history.hold(_COMPARED_BYTES * (len(before) + len(after)))  # also if both were cached
+        history.charge_memory(
+            _COMPARED_BYTES * (len(before) + len(after))
+        )  # also if both were cached
 
         names = _differing_names(before, after, with_added=not deletions_only)
         steps, differing = divmod(differing + len(names), CHANGES_PER_STEP)
         history.spend(steps)
-        history.hold(len(prefix) * len(names) + sum(map(len, names)))
+        history.charge_memory(len(prefix) * len(names) + sum(map(len, names)))
 
         for name in names:
             path = prefix + name

@@ -104,7 +104,7 @@ class Similarity:
         chunks = self._chunks.get(side.oid)
         if chunks is None:
             content = self._history.blob(side.oid)
-            self._history.hold(_COST_OF_READING * len(content))
+            self._history.charge_memory(_COST_OF_READING * len(content))
             self.compared_bytes += _COST_OF_READING * len(content)
             if b"\0" not in content[:_BINARY_CHECK_BYTES]:
                 content = content.replace(b"\r\n", b"\n")

@@ -91,7 +91,7 @@ def _level(
     """
     entries = history.tree(tree)
     history.spend(1 + len(entries) // ENTRIES_PER_STEP)  # a cached folder may be listed endlessly
-    history.hold_rows(entries, prefix)
+    history.charge_listing(entries, prefix)
 
     files = [name for name, entry in entries.items() if KIND_OF[entry[0]] != TREE]
     files.sort()

@@ -78,7 +78,9 @@ def count_between(history: History, tips: Iterable[bytes], exclusions: Iterable[
     return _Walk(history, (_LEFT,)).run(tips, exclusions).counts[_LEFT]
 
 
-def best_common(history: History, lefts: Iterable[bytes], rights: Iterable[bytes]) -> list[bytes]:
+def best_common_ancestors(
+    history: History, lefts: Iterable[bytes], rights: Iterable[bytes]
+) -> list[bytes]:
     """Returns the common ancestors that no other common ancestor reaches, in any order."""
     return _Walk(history, (_LEFT, _RIGHT, _BOTH)).run(lefts, rights).best
 
@@ -94,7 +96,7 @@ class _Walk:
 
     def run(self, lefts: Iterable[bytes], rights: Iterable[bytes]) -> _Walk:
         history, get = self._history, self._history.reader.get
-        history.need_graph()
+        history.require_commit_graph()
         frontier: _Frontier[bytes] = _Frontier(lambda oid: get(oid).generation, self._wanted)
         frontier.add(lefts, _LEFT)
         frontier.add(rights, _RIGHT)

@@ -169,7 +169,7 @@ class FirstParents:
         return commit
 
 
-def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParents]:
+def first_parent_walkers(history: History, *, only_closed: bool = False) -> list[FirstParents]:
     """Returns an object that follows first parents for each pack that has a precomputed table of
     what its commits changed.
     """
@@ -181,7 +181,7 @@ def lines_of(history: History, *, only_closed: bool = False) -> list[FirstParent
     ]
 
 
-def line_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
+def walker_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
     """Finds which of the per-pack first-parent walkers `lines` has the commit, and returns the
     first such walker with the commit's topological index in its pack.
     """

@@ -17,12 +17,16 @@ from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.tables.pack_changes import path_hash
 from quorepo.storage.history.history_jobs import Query
 from quorepo.storage.history.history_source import History, is_folder, is_gitlink
-from quorepo.storage.history.log.first_parents import FirstParents, line_with, lines_of
+from quorepo.storage.history.log.first_parents import (
+    FirstParents,
+    first_parent_walkers,
+    walker_with,
+)
 
 _NAMES_PER_STEP = 200  # of a budget
 
 
-class Traced(Struct):
+class FolderProgress(Struct):
     """The progress of a search from `tip` for the last commit of each entry of a folder.
 
     `found` pairs an entry's name with its last commit. `pending` pairs each remaining name with the
@@ -34,7 +38,7 @@ class Traced(Struct):
     pending: list[tuple[bytes, bytes]]  # the commit at which the search continues
 
 
-class FolderCommits(Query[Traced]):
+class FolderCommits(Query[FolderProgress]):
     """The query for the last commit that changed each entry of a folder.
 
     It searches for at most `seconds`. When the walk for an entry reaches the tip of an `earlier`
@@ -47,19 +51,19 @@ class FolderCommits(Query[Traced]):
     folder: bytes
     names: list[bytes]
     seconds: float
-    earlier: Traced | None = None
+    earlier: FolderProgress | None = None
 
-    def answer(self, history: History) -> Traced:
+    def answer(self, history: History) -> FolderProgress:
         """Searches for the last commit of each entry of a folder until the time limit, and returns
         what is found and what is pending.
         """
-        history.need_graph()
+        history.require_commit_graph()
         walk = _Walk(history, self.tip, self.folder, self.names, self.earlier)
         end = time.monotonic() + self.seconds
         while walk.waiting and time.monotonic() < end:
             walk.step()
         pending = [(name, oid) for oid, names in walk.waiting.items() for name in names]
-        return Traced(self.tip, walk.found, pending)
+        return FolderProgress(self.tip, walk.found, pending)
 
 
 class LastCommitsOfEntries(Query[list[bytes]]):
@@ -72,7 +76,7 @@ class LastCommitsOfEntries(Query[list[bytes]]):
 
     def answer(self, history: History) -> list[bytes]:
         """Returns the last commit that changed each requested path, with one walk per folder."""
-        history.need_graph()
+        history.require_commit_graph()
         places = [path.rpartition(b"/")[::2] for path in self.paths]
         folders: dict[bytes, list[bytes]] = {}
         for folder, name in places:
@@ -94,7 +98,7 @@ class _Walk:
         tip: bytes,
         folder: bytes,
         names: Sequence[bytes],
-        earlier: Traced | None,
+        earlier: FolderProgress | None,
     ) -> None:
         self.found: list[tuple[bytes, bytes]] = []
         self.waiting: dict[bytes, set[bytes]] = {}
@@ -104,12 +108,12 @@ class _Walk:
         self._entries = TreeEntries(history.objects)
         self._queue: list[tuple[int, bytes]] = []  # the newest first, so that names meet again
         self._trees: dict[bytes, bytes | None] = {}
-        self._lines = lines_of(history)
+        self._lines = first_parent_walkers(history)
         self._tip = tip
         self._tip_tree: bytes | None = None
 
         prefix = folder + b"/" if folder else b""
-        history.hold(len(names) * len(prefix))
+        history.charge_memory(len(names) * len(prefix))
         self._hashes = {name: path_hash(prefix + name) for name in names}
         self._by_hash: dict[int, list[bytes]] = {}
         for name, value in self._hashes.items():
@@ -131,7 +135,7 @@ class _Walk:
         if self._earlier is not None and commit == self._earlier.tip:
             self._take_over(self._earlier, names)
 
-        if names and (found := line_with(self._lines, commit)):
+        if names and (found := walker_with(self._lines, commit)):
             reached = self._skip(*found, names)
             if names and reached != commit:
                 self.move(names, reached)
@@ -199,7 +203,7 @@ class _Walk:
             names = changed
         self.found += [(name, commit) for name in names]
 
-    def _take_over(self, earlier: Traced, names: set[bytes]) -> None:
+    def _take_over(self, earlier: FolderProgress, names: set[bytes]) -> None:
         self._earlier = None
         self.found += [each for each in earlier.found if each[0] in names]
         for name, commit in earlier.pending:

@@ -20,7 +20,11 @@ from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.diff.renames import RenameOptions, find_source
 from quorepo.storage.history.history_source import History, is_folder, is_gitlink
 from quorepo.storage.history.log.diverging import count_between
-from quorepo.storage.history.log.first_parents import FirstParents, line_with, lines_of
+from quorepo.storage.history.log.first_parents import (
+    FirstParents,
+    first_parent_walkers,
+    walker_with,
+)
 from quorepo.storage.history.log.ranked_walks import (
     commits_until_check,
     count_reached,
@@ -63,7 +67,7 @@ class LogQuery:
 
 def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:
     """Yields the ids of the commits that `git log` would list for the query, in its order."""
-    history.need_graph()
+    history.require_commit_graph()
     walk = _Walk(history, query)
     order = walk.topological() if query.topological else walk.by_date()
     return (oid for oid in order if walk.shows(oid))
@@ -73,7 +77,7 @@ def commits_with_paths(history: History, query: LogQuery) -> Iterator[tuple[byte
     """Yields the ids of the commits by date, each with the followed file's path there, or else
     `b""`.
     """
-    history.need_graph()
+    history.require_commit_graph()
     walk = _Walk(history, query)
     return ((oid, walk.path_in(oid)) for oid in walk.by_date() if walk.shows(oid))
 
@@ -82,7 +86,7 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
     """Counts the commits that `git log` would list for the query; counting stops at `at_most`, if
     that is not 0.
     """
-    history.need_graph()
+    history.require_commit_graph()
     if not at_most and query == LogQuery(query.tips, query.exclusions):
         if query.exclusions:
             return count_between(history, query.tips, query.exclusions)
@@ -132,9 +136,9 @@ class _Walk:
         self._entries: dict[tuple[bytes, frozenset[bytes]], _Entries] = {}  # by commit and paths
         # Likewise for a single path: a closed pack, and the number of the object there.
         self._versions: dict[tuple[bytes, frozenset[bytes]], tuple[FirstParents, int]] = {}
-        self._lines = lines_of(history) if query.paths else []
+        self._lines = first_parent_walkers(history) if query.paths else []
         # Following looks up the path at every change, and each page walks from the tips again.
-        self._look_up = history.cached_at if query.follow else history.found_at
+        self._look_up = history.cached_entry if query.follow else history.uncached_entry
 
         self._passed: dict[FirstParents, bytearray] = {}  # flags by rank, where commits are skipped
         if not (query.exclusions or query.topological):
@@ -201,7 +205,7 @@ class _Walk:
     def _skip(self, oid: bytes, date_min: int) -> Sequence[bytes] | None:
         """Skips `oid` and its first parents while they leave the paths alone. Returns the commits
         to continue with, or None if `oid` has to be looked at."""
-        if (found := line_with(self._passed, oid)) is None:
+        if (found := walker_with(self._passed, oid)) is None:
             return None
         line, rank = found
         passed = self._passed[line]
@@ -354,7 +358,7 @@ class _Walk:
 
         The table then mostly names the parent's object too, so most changes need no trees.
         """
-        if len(paths) > 1 or (found := line_with(self._lines, oid)) is None:
+        if len(paths) > 1 or (found := walker_with(self._lines, oid)) is None:
             return False
         line, rank = found
         if not line.table.is_closed:
@@ -383,16 +387,18 @@ class _Walk:
             return path
 
         key = "renamed", before, tree, path
-        known: list[bytes] | None = history.recalled(key)
+        known: list[bytes] | None = history.cached_result(key)
         if known is None:
             source = find_source(history, before, tree, path, RenameOptions())
             known = [source.path if source else path]
-            history.keep(key, known, (len(path) + len(known[0])) // 100 + 1)  # paths may be long
+            history.cache_result(
+                key, known, (len(path) + len(known[0])) // 100 + 1
+            )  # paths may be long
         return known[0]
 
     def _may_change(self, oid: bytes, paths: frozenset[bytes]) -> bool:
         """Whether the commit may differ from its first parent at the paths; True if unknown."""
-        if (found := line_with(self._lines, oid)) is None:
+        if (found := walker_with(self._lines, oid)) is None:
             return True
         line, rank = found
         return line.table.may_change(rank, self._hashes_of(paths))

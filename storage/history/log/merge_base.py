@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from quorepo.storage.git.tables.pack_changes import closed_pack_with
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.log.diverging import best_common
+from quorepo.storage.history.log.diverging import best_common_ancestors
 from quorepo.storage.history.log.ranked_walks import reaching
 
 
@@ -20,8 +20,8 @@ def is_ancestor(history: History, ancestor: bytes, descendant: bytes) -> bool:
     """Returns whether `descendant` reaches `ancestor`; a commit reaches itself."""
     if ancestor == descendant:
         return True
-    history.need_graph()
-    return history.leads_to(descendant, ancestor)
+    history.require_commit_graph()
+    return history.reaches(descendant, ancestor)
 
 
 def merge_bases(history: History, one: bytes, rest: Sequence[bytes]) -> list[bytes]:
@@ -29,13 +29,13 @@ def merge_bases(history: History, one: bytes, rest: Sequence[bytes]) -> list[byt
     newest first: as `git merge-base --all ONE REST...`.
     """
     commit = history.commit
-    found = best_common(history, [one], rest)
+    found = best_common_ancestors(history, [one], rest)
     return sorted(found, key=lambda oid: (-commit(oid).date, -commit(oid).generation, oid))
 
 
 def containing(history: History, target: bytes, tips: Iterable[bytes]) -> set[bytes]:
     """Returns those of the commits `tips` that reach `target`."""
-    history.need_graph()
+    history.require_commit_graph()
     commit = history.commit
     oldest = commit(target).generation
     closed = closed_pack_with(history.objects, [target])

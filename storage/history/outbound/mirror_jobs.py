@@ -11,7 +11,7 @@ from quorepo.storage.history.revisions import peel
 from quorepo.storage.packs.packfile import COMMIT
 
 
-class StepsTo(Query[list[bytes]]):
+class PushSteps(Query[list[bytes]]):
     """The query that splits a large push to a mirror into steps: the intermediate values of the
     remote's ref between `old` and `tip`.
 
@@ -45,7 +45,7 @@ class StepsTo(Query[list[bytes]]):
         return steps[::-1]
 
 
-class TipsBeyond(Query[set[bytes]]):
+class TipsContaining(Query[set[bytes]]):
     """The query for the `tips` whose history has the commit `oid`, or the commit of that tag."""
 
     label = "mirror_tips"

@@ -20,7 +20,7 @@ _ID_AS_NAME = re.compile(rb"refs/(?:heads|tags)/([0-9a-fA-F]{40}|[0-9a-fA-F]{64}
 _NAMED_MAX = 3
 
 
-def other_id(name: bytes, value: bytes | None) -> bytes:
+def misleading_id(name: bytes, value: bytes | None) -> bytes:
     """Returns the object id that a branch or tag is named after, unless the ref points to that
     object; otherwise an empty string.
     """
@@ -36,7 +36,7 @@ def misnamed(reader: CommitReader, refs: Sequence[Ref]) -> list[Ref]:
     return [
         (name, value)
         for name, value in refs
-        if (oid := other_id(name, value))
+        if (oid := misleading_id(name, value))
         and oid in objects
         and objects.object_type(oid) == COMMIT
         and oid not in reader.roots([value]).commits
@@ -69,6 +69,6 @@ class FindMisnamed(Job[list[Ref]]):
         found = misnamed(reader, self.refs)
         if self.tips is None or not found:
             return found
-        named = list({other_id(*ref) for ref in found})
+        named = list({misleading_id(*ref) for ref in found})
         unreached = set(commits_between(reader, named, reader.roots(self.tips).commits).new)
-        return [ref for ref in found if other_id(*ref) not in unreached]
+        return [ref for ref in found if misleading_id(*ref) not in unreached]

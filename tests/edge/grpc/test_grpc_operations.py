@@ -25,7 +25,7 @@ from quorepo.rpc.edge.grpc.services.operations.commit_stream import CommitStream
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.operations.operation_jobs import make_small
+from quorepo.storage.operations.operation_jobs import run_small_operation
 from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2, repository_pb2
 
 PB = operation_pb2
@@ -183,9 +183,9 @@ def test_a_commit_of_many_files_is_not_made_on_the_event_loop(
 
     def noted(*arguments: Any) -> Any:
         made.append(arguments[2])
-        return make_small(*arguments)
+        return run_small_operation(*arguments)
 
-    monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.make_small", noted)
+    monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.run_small_operation", noted)
     commit(api, header(pushed), *(action("WRITE", f"d/{n}") for n in range(101)))
     assert made == []
 

@@ -13,7 +13,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs import pack_set
 from quorepo.storage.workers.job_frames import decode, encode
-from quorepo.storage.workers.jobs import JobContext, Order
+from quorepo.storage.workers.jobs import JobContext, JobHeader
 from quorepo.storage.workers.worker_pool import WorkerPool
 from support.fake_core import FakeCore
 from support.push_cost import counters
@@ -75,13 +75,13 @@ class _Worker:
         )
 
     def run(self, job, repository, progress):
-        header = encode(Order.of(job, repository, self._sent_packs))
+        header = encode(JobHeader.of(job, repository, self._sent_packs))
         body = encode(job)
 
         callers_cache = pack_set._process_cache
         pack_set._process_cache = self._cache
         with counters.part("worker"):
-            order = decode(header, Order)
+            order = decode(header, JobHeader)
             context = JobContext(order.whole_repository(self._known_packs), self._limits, progress)
             result = encode(order.decode_job(body).run(context))
         pack_set._process_cache = callers_cache

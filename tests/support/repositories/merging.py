@@ -12,7 +12,7 @@ from quorepo.storage.maintenance.delta_search import SearchOptions
 from quorepo.storage.maintenance.maintenance_jobs import (
     Consolidate,
     Prune,
-    Retain,
+    RetainedRoots,
 )
 from quorepo.storage.maintenance.merger import base_of
 from quorepo.storage.objectformat import ObjectFormat
@@ -84,7 +84,7 @@ def pushed_in_steps(
 
 
 def prune_job(store: PackStore, tips: list[bytes], recent: list[bytes]) -> Prune:
-    return Prune(frozenset(store.digests), Retain(tips, recent), store.layout.new_upload())
+    return Prune(frozenset(store.digests), RetainedRoots(tips, recent), store.layout.new_upload())
 
 
 def three_commits(store: PackStore) -> list[bytes]:

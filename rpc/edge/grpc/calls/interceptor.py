@@ -515,7 +515,7 @@ class _CallSlot:
             )
 
     def __exit__(self, *_exception: object) -> None:
-        self._calls.give_back(self._user)
+        self._calls.release(self._user)
 
 
 class _Undecodable:

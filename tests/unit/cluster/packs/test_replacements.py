@@ -30,7 +30,7 @@ from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import CorruptPack, DamagedPack, InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance.consolidate import merge_packs
-from quorepo.storage.maintenance.maintenance_plan import Bound
+from quorepo.storage.maintenance.maintenance_plan import RewriteLimit
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.verify.ingest import IngestResult
@@ -127,7 +127,7 @@ def gate_of(setup: Setup, arrived: asyncio.Event) -> StagedPackGate:
 
 async def test_a_long_check_renews_the_retention_of_its_pack(setup: Setup, monkeypatch) -> None:
     """Otherwise the sweep takes the pack while the other replicas check it."""
-    monkeypatch.setattr(replacements, "SHORT", Bound(0))
+    monkeypatch.setattr(replacements, "SHORT", RewriteLimit(0))
     result = setup.merged()
     staged, index = setup.layout.quarantine_paths(result.digest)
     os.utime(staged, (1, 1))

@@ -19,7 +19,11 @@ from quorepo.storage.history.blame.blame import blame
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log import first_parents, folder_commits, log_walk, ranked_walks
 from quorepo.storage.history.log.diverging import count_diverging
-from quorepo.storage.history.log.folder_commits import FolderCommits, LastCommitsOfEntries, Traced
+from quorepo.storage.history.log.folder_commits import (
+    FolderCommits,
+    FolderProgress,
+    LastCommitsOfEntries,
+)
 from quorepo.storage.history.log.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.log.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
@@ -278,7 +282,7 @@ def test_a_count_of_a_busy_file_that_exceeds_its_budget_gives_up_before_it_walks
 
 def test_a_folder_search_reuses_an_earlier_one_whose_tip_is_in_the_table(long):
     marker = long.oids[0]  # no search would find this commit
-    earlier = Traced(long.oids[2500], [(b"7", marker)], [])
+    earlier = FolderProgress(long.oids[2500], [(b"7", marker)], [])
     traced = FolderCommits(long.oids[-1], b"d", [b"7"], 1000, earlier).answer(History(long.objects))
     assert traced.found == [(b"7", marker)]
 

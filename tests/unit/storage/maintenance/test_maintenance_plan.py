@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from quorepo.storage.maintenance.maintenance_plan import (
     RUN_PACKS_MAX,
-    Bound,
     PackSize,
+    RewriteLimit,
     geometric,
     geometric_minimal,
     grouped_by_age,
@@ -97,15 +97,15 @@ def test_sparing_merges_copy_far_less_and_never_chase_large_packs() -> None:
 
 @given(st.lists(st.integers(1, 100), max_size=30), st.integers(1, 5000))
 def test_one_run_is_bounded(all_counts: list[int], bytes_max: int) -> None:
-    chosen = within(sizes(*all_counts), Bound(bytes_max), list)
+    chosen = within(sizes(*all_counts), RewriteLimit(bytes_max), list)
     assert len(chosen) != 1
     assert sum(pack.pack_bytes for pack in chosen) <= bytes_max
 
 
 def test_one_run_takes_a_bounded_number_of_packs_and_objects() -> None:
     packs = sizes(*[3] * 5000)
-    assert len(within(packs, Bound(1 << 40), geometric)) == RUN_PACKS_MAX
-    assert len(within(packs, Bound(1 << 40, object_count=300), geometric)) == 100
+    assert len(within(packs, RewriteLimit(1 << 40), geometric)) == RUN_PACKS_MAX
+    assert len(within(packs, RewriteLimit(1 << 40, object_count=300), geometric)) == 100
 
 
 def test_packs_that_are_too_large_for_one_run_do_not_make_every_run_large() -> None:
@@ -114,7 +114,7 @@ def test_packs_that_are_too_large_for_one_run_do_not_make_every_run_large() -> N
     for number in range(5000):
         packs.append(PackSize(b"p%d" % number, 1, 10))
         if len(packs) > 20:
-            merged = within(packs, Bound(100_000), geometric)
+            merged = within(packs, RewriteLimit(100_000), geometric)
             total = sum(counts(merged))
             copied += total
             packs = [p for p in packs if p not in merged]
@@ -194,7 +194,9 @@ def test_a_fork_after_every_push_pins_few_copies_of_the_source() -> None:
     for number in range(10_000):
         packs.append(PackSize(b"p%d" % number, 3, 1000, is_shared=True))
         if len(packs) > 50:
-            merged = within(packs, Bound(1 << 40), lambda packs: geometric_minimal(packs, 50))
+            merged = within(
+                packs, RewriteLimit(1 << 40), lambda packs: geometric_minimal(packs, 50)
+            )
             size = sum(pack.pack_bytes for pack in merged)
             pinned += size
             packs = [pack for pack in packs if pack not in merged]

@@ -39,7 +39,7 @@ from quorepo.storage.maintenance.maintenance_jobs import (
     CheckReplacement,
     Prune,
     Pruned,
-    Retain,
+    RetainedRoots,
 )
 from quorepo.storage.maintenance.replacement import NewPack
 from quorepo.storage.maintenance.retention import pointers_to, retained_objects
@@ -92,7 +92,7 @@ def test_prune_drops_what_no_ref_reaches_and_the_check_agrees(tmp_path: Path) ->
         ([first, second, third], [], "lacks object"),
     ]
     for tips, recent, message in cases:
-        retain = Retain(tips, recent)
+        retain = RetainedRoots(tips, recent)
         with pytest.raises(CorruptPack, match=message):
             run_job(replace(question, retain=retain), store.description())
 

@@ -46,11 +46,11 @@ def test_both_ways_lead_to_the_same_pack(tmp_path: Path, object_format: str, kin
     ref, spec = b"refs/tags/v1", tag(history)
     if kind == "files":
         ref, spec = MAIN, commit(history, b"abcde", write(b"new/a", 0, 3), write(b"b", 3, 5))
-    job = jobs.Operate(spec, ref, store.layout.new_upload(), tmp_path / "merge")
+    job = jobs.RunOperation(spec, ref, store.layout.new_upload(), tmp_path / "merge")
     done = run_job(job, store.description())
     open_packs(store.packs)
     made = at_once(
-        lambda: jobs.make_small(store.packs, ref, spec, limits, FsckPolicy()), ReadBudget()
+        lambda: jobs.run_small_operation(store.packs, ref, spec, limits, FsckPolicy()), ReadBudget()
     )
     assert made == done
     assert made.pack is not None
@@ -64,14 +64,14 @@ def test_what_is_made_is_checked_and_bounded(tmp_path: Path) -> None:
     modules = b'[submodule "../x"]\n\tpath = a\n\turl = ./a\n'
     bad = commit(history, modules, write(b".gitmodules", 0, len(modules)))
     with pytest.raises(CorruptPack, match="gitmodules"):
-        jobs.make_small(packs, MAIN, bad, limits, FsckPolicy())
+        jobs.run_small_operation(packs, MAIN, bad, limits, FsckPolicy())
     small = StorageLimits(inline_pack_bytes_max=1200)
     good = commit(history, b"abc", write(b"a", 0, 3))
     with pytest.raises(TooMuchWork):
-        jobs.make_small(packs, MAIN, good, small, FsckPolicy())
+        jobs.run_small_operation(packs, MAIN, good, small, FsckPolicy())
     with pytest.raises(TooMuchWork):
         at_once(
-            lambda: jobs.make_small(packs, MAIN, good, limits, FsckPolicy()),
+            lambda: jobs.run_small_operation(packs, MAIN, good, limits, FsckPolicy()),
             ReadBudget(1, 1 << 20),
         )
 
@@ -81,7 +81,7 @@ def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
     history = StoredHistory(tmp_path / "history", 1, 8, "sha1")
     store, limits = history.store, StorageLimits()
     spec = commit(history, b"abc", *(write(b"big/%03d" % n, 0, 3) for n in range(1000)))
-    made = jobs.make_small(store.packs, MAIN, spec, limits, FsckPolicy())
+    made = jobs.run_small_operation(store.packs, MAIN, spec, limits, FsckPolicy())
     assert made.pack is not None
     store.add(made.pack.pack)
     packs = store.packs
@@ -89,7 +89,9 @@ def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
 
     def make(*actions: jobs.FileAction) -> None:
         spec = replace(commit(history, b"abc", *actions), base=made.oid)
-        at_once(lambda: jobs.make_small(packs, MAIN, spec, limits, FsckPolicy()), ReadBudget())
+        at_once(
+            lambda: jobs.run_small_operation(packs, MAIN, spec, limits, FsckPolicy()), ReadBudget()
+        )
 
     def move(source: bytes, target: bytes) -> jobs.FileAction:
         return jobs.FileAction("move", target, source)
@@ -117,11 +119,11 @@ def stored_folder(store: packing.PackStore, *odd: tuple[str, bytes, bytes | None
     return tip
 
 
-def add_file(store: packing.PackStore, base: bytes, place: str) -> jobs.Made:
+def add_file(store: packing.PackStore, base: bytes, place: str) -> jobs.OperationResult:
     spec = jobs.CommitFiles(base, [write(b"new", 0, 3)], None, b"abc", PERSON, PERSON, b"m", False)
     if place == "edge":
-        return jobs.make_small(store.packs, MAIN, spec, StorageLimits(), FsckPolicy())
-    job = jobs.Operate(spec, MAIN, store.layout.new_upload(), store.path / "merge")
+        return jobs.run_small_operation(store.packs, MAIN, spec, StorageLimits(), FsckPolicy())
+    job = jobs.RunOperation(spec, MAIN, store.layout.new_upload(), store.path / "merge")
     return run_job(job, store.description())
 
 

@@ -14,7 +14,7 @@ from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache, PackSet, describe
 from quorepo.storage.packs.packfile import BLOB, PackFile
-from quorepo.storage.workers.jobs import Order, PackLists
+from quorepo.storage.workers.jobs import JobHeader, PackLists
 
 PACKS = 80
 
@@ -64,7 +64,7 @@ def test_a_worker_finds_exactly_the_objects_of_the_revision_that_it_is_asked_abo
         revisions.append(digests + chance.sample(others, min(len(others), chance.randint(0, 2))))
         asked = chance.choice(revisions[-6:])
         wanted = describe(store.layout, store.repository_id, asked, store.object_format)
-        order = sent(Order.of(UnknownJob(), wanted, in_pool))
+        order = sent(JobHeader.of(UnknownJob(), wanted, in_pool))
         if chance.random() < 0.05:  # the worker could not read the order
             continue
         repository = order.whole_repository(in_worker)
@@ -131,12 +131,12 @@ def test_a_worker_remembers_a_bounded_number_of_lists(stored) -> None:
     known: PackLists = {}
     for _ in range(200):
         repository = describe(store.layout, new_repository_id(), store.digests, ObjectFormat.SHA1)
-        Order.of(UnknownJob(), repository).whole_repository(known)
+        JobHeader.of(UnknownJob(), repository).whole_repository(known)
     assert len(known) <= 16
 
 
 def test_an_order_that_counts_on_unknown_packs_is_refused(stored) -> None:
     repository = stored[0].description()
-    slot = Order.of(UnknownJob(), repository).slot
+    slot = JobHeader.of(UnknownJob(), repository).slot
     with pytest.raises(ValueError, match="known packs"):
-        Order.of(UnknownJob(), repository, {slot: repository.packs}).whole_repository({})
+        JobHeader.of(UnknownJob(), repository, {slot: repository.packs}).whole_repository({})

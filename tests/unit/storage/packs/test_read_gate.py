@@ -16,7 +16,7 @@ from quorepo.storage.packs.fast_zlib import zlib
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, inflate_in_pieces
 from quorepo.storage.packs.read_budget import ObjectTooLarge, ThreadBudget, TooMuchWork, at_once
-from quorepo.storage.workers.excerpts import NeedsExcerpt, keep_excerpt, start_of, whole
+from quorepo.storage.workers.excerpts import NeedsExcerpt, cache_excerpt, start_of, whole
 from quorepo.storage.workers.jobs import RESULT_BYTES_MAX, JobContext
 
 LARGE = random.Random(0).randbytes(5000)
@@ -46,7 +46,7 @@ def with_workers(packs, read):
         try:
             return at_once(read, budget), len(budget.excerpts)
         except NeedsExcerpt as need:
-            keep_excerpt(budget, need.job, need.job.run(JobContext(need.repository)))
+            cache_excerpt(budget, need.job, need.job.run(JobContext(need.repository)))
 
 
 @pytest.mark.parametrize("content", OIDS, ids=["whole", "delta", "small delta", "grown"])

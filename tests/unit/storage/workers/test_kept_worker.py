@@ -12,18 +12,18 @@ from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.workers.kept_worker import KeptWorker
+from quorepo.storage.workers.kept_worker import ReusedWorker
 
 REPOSITORY = PackSetDescription(Path("unused"), 1, "", (), ObjectFormat.SHA1)
 
 
-async def ask(worker: KeptWorker) -> None:
+async def ask(worker: ReusedWorker) -> None:
     with pytest.raises(InvalidArgument, match="unknown job"):
         await worker.run(UnknownJob(), REPOSITORY, 30)
 
 
 async def test_it_serves_one_after_the_other_and_ends_when_nobody_comes() -> None:
-    worker = KeptWorker(StorageLimits(), idle_s=0.2)
+    worker = ReusedWorker(StorageLimits(), idle_s=0.2)
     assert not worker.is_running
     await asyncio.gather(*(ask(worker) for _ in range(5)))
     assert worker.is_running
@@ -36,7 +36,7 @@ async def test_it_serves_one_after_the_other_and_ends_when_nobody_comes() -> Non
 
 
 async def test_closing_ends_the_job_that_runs() -> None:
-    worker = KeptWorker(StorageLimits())
+    worker = ReusedWorker(StorageLimits())
     await ask(worker)
     pool = worker._pool
     assert pool is not None

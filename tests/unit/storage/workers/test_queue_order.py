@@ -14,7 +14,7 @@ from support.load.virtual_bursts import Job, arrivals, serve
 from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.storage.workers.queue_order import QueueOrder
-from quorepo.storage.workers.shares import FairSemaphore, LineHooks, Slots, named
+from quorepo.storage.workers.shares import FairSemaphore, QueueHooks, Slots, named
 
 BURST_S = 30.0  # when it begins
 OVER_S = BURST_S + 8 + 3 * 8  # its last job has given up
@@ -171,7 +171,7 @@ def test_busy_users_do_not_overtake_a_quiet_one_while_the_newest_goes_first():
 
 def test_the_order_of_arrival_holds_unless_a_long_wait_wasted_work():
     overtakes = []
-    queue = semaphore(hooks=LineHooks(on_overtake=lambda: overtakes.append(1)))
+    queue = semaphore(hooks=QueueHooks(on_overtake=lambda: overtakes.append(1)))
     hasty = [
         Job(0.0, work_s=1),
         Job(0.1, work_s=100, timeout_s=10, attempts=1),  # its work is too long anyway

@@ -123,7 +123,7 @@ def test_a_lone_caller_gets_all_and_each_flood_leaves_some(count, expected) -> N
     shares = Shares(count)
     got = [sum(shares.take(str(caller)) for _ in range(100)) for caller in range(len(expected))]
     assert got == expected
-    shares.give_back("0")
+    shares.release("0")
     assert shares.take("newcomer")
 
 

@@ -380,16 +380,16 @@ async def test_others_have_their_turns_while_a_long_request_is_encoded(
         assert (await pool.run(job, store.description(), 60)).common == ()
         counting.cancel()
     frames = io.BytesIO(b"".join(written))
-    assert decode(read_body(frames), jobs.Order).decode_job(read_body(frames)) == job
+    assert decode(read_body(frames), jobs.JobHeader).decode_job(read_body(frames)) == job
     assert turns_before[0] >= 50
 
 
 async def test_a_worker_is_sent_only_the_packs_that_it_lacks(
     store: PackStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    orders: list[jobs.Order] = []
-    order_of = jobs.Order.of
-    monkeypatch.setattr(jobs.Order, "of", lambda *a: orders.append(order_of(*a)) or orders[-1])
+    orders: list[jobs.JobHeader] = []
+    order_of = jobs.JobHeader.of
+    monkeypatch.setattr(jobs.JobHeader, "of", lambda *a: orders.append(order_of(*a)) or orders[-1])
     revisions = []
     for content in (b"a", b"b", b"c"):
         store.add(small_pack(content))
@@ -417,7 +417,7 @@ def test_a_long_request_keeps_the_tag_of_its_kind() -> None:
 
 def answer_to_ingest(store: PackStore, answers: io.BytesIO) -> jobs.Report:
     job = Ingest(Path("unused"), [])
-    order = jobs.Order.of(job, store.description())
+    order = jobs.JobHeader.of(job, store.description())
     return worker._answer(encode(order), encode(job), LIMITS, answers)
 
 
@@ -511,7 +511,7 @@ worker.main(os.getppid(), "error")
 
 def test_a_result_too_large_to_encode_names_the_memory_limit(store: PackStore) -> None:
     job = IsAncestor(bytes(20), bytes(20))
-    messages = LIMITS, jobs.Order.of(job, store.description()), job
+    messages = LIMITS, jobs.JobHeader.of(job, store.description()), job
     done = subprocess.run(
         [sys.executable, "-c", WORKER_WITH_A_HUGE_RESULT],
         input=b"".join(piece for message in messages for piece in framed(encode(message))),

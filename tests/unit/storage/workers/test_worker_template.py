@@ -166,7 +166,7 @@ async def test_a_job_polls_only_the_worker_that_gets_it(template, store, monkeyp
 
 async def test_a_pool_without_workers_forks_one_for_the_next_job(template, store):
     async with running() as pool:
-        await pool.end_idle_workers()
+        await pool.stop_idle_workers()
         assert not workers_of(template)
         assert await ingest(pool, store)
         assert len(workers_of(template)) == 1

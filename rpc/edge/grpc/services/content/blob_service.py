@@ -250,7 +250,7 @@ class _Batch:
             for index, item in enumerate(request.items)
             if item.oid
         }
-        self._nameable = history.nameable(self._oids.values())
+        self._nameable = history.readable_ids(self._oids.values())
 
     def next_blobs(self) -> list[_Response.Blob]:
         """Reads the next batch of blobs; small ones come with their content."""

@@ -90,7 +90,7 @@ def _check_trees(history: History, token: dict[str, Any]) -> None:
         raise InvalidArgument("page_token is not a token of this service") from None
 
     known = {"", history.empty_tree.hex()}
-    for oid in history.nameable([oid for oid in commits if len(oid) == history.hash_bytes]):
+    for oid in history.readable_ids([oid for oid in commits if len(oid) == history.hash_bytes]):
         if history.objects.object_type(oid) == COMMIT:
             line = (oid, *history.parents_of(oid)[:1])
             known.update(history.root_of(each, COMMIT)[1].hex() for each in line)

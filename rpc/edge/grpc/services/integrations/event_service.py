@@ -108,7 +108,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                         sent += 1
                     yield response
         finally:
-            self._watchers.give_back(user)
+            self._watchers.release(user)
             log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
 
     async def _open(self, request: event_pb2.WatchRequest) -> EventStream:

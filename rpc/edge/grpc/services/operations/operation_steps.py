@@ -46,7 +46,7 @@ from quorepo.storage.history.revisions import shown
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.storage.operations import merging
-from quorepo.storage.operations.operation_jobs import CommitFiles, Made, Operation
+from quorepo.storage.operations.operation_jobs import CommitFiles, Operation, OperationResult
 from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2
 
 PB = operation_pb2
@@ -222,7 +222,7 @@ class OperationSteps:
 
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation, keeps: bytes | None = None
-    ) -> Made:
+    ) -> OperationResult:
         """Creates the git objects of a server-side operation, such as a commit or a merge, and
         stores the LFS files that they point to. Raises MergeConflicted.
         """

@@ -39,10 +39,10 @@ def test_processes_that_may_die_admit_the_calls_that_one_process_would(rows):
         elif step < 0.61:
             rows[0].clear(row)
             while held[row]:
-                single.give_back(held[row].pop())
+                single.release(held[row].pop())
         elif held[row]:
-            single.give_back(held[row][-1])
-            processes[row].give_back(held[row].pop())
+            single.release(held[row][-1])
+            processes[row].release(held[row].pop())
     assert min(verdicts.count(True), verdicts.count(False)) > 500
 
 
