@@ -62,4 +62,4 @@ class CoreSettings:
             return
         for store in stores:
             self.changes.note_applied(store.group, store.generation, store.applied_index)
-        self.changes.count()
+        self.changes.increment()

@@ -635,7 +635,7 @@ def _build_snapshots(
         space=disk.space,
         metrics=node.metrics,
         is_in_doubt=lambda group: late.states().is_in_doubt(group),
-        is_cramped=lambda: late.tier().evictor.is_cramped(),
+        is_out_of_space=lambda: late.tier().evictor.is_out_of_space(),
     )
     receiver = SnapshotReceiver(
         replica_id=node.identity.replica_id,

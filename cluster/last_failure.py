@@ -89,7 +89,7 @@ class Failure:
     def of(cls, error: BaseException, cluster_id: str, version: str) -> Failure:
         """Builds the record of a fatal error, with the current time."""
         context = cluster_id, version, int(time.time())
-        if entry := FailingEntry.behind(error):
+        if entry := FailingEntry.find_in(error):
             return cls(Cause.ENTRY, str(entry), *context, entry.group, entry.index)
 
         while (cause := exhausted_resource(error)) is None and error.__cause__ is not None:

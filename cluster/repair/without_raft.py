@@ -164,7 +164,7 @@ class RepairWithoutRaft:
                 space=self._space,
                 metrics=metrics,
                 is_in_doubt=lambda group: self._records[group].damage is not None,
-                is_cramped=lambda: False,  # nothing evicts before the groups run
+                is_out_of_space=lambda: False,  # nothing evicts before the groups run
             )
             sender = PackSender(links, files, layouts, metrics, limits)
             stack.enter_context(server.serving_copies(sender, source, Roster(self._configurations)))

@@ -68,7 +68,7 @@ class SnapshotSource:
         space: DiskReserve,
         metrics: ClusterMetrics,
         is_in_doubt: Callable[[int], bool],
-        is_cramped: Callable[[], bool],
+        is_out_of_space: Callable[[], bool],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         """`locks` keep a group's store from being replaced. `founding` is the configuration of a
@@ -84,7 +84,7 @@ class SnapshotSource:
         self._copies: dict[int, list[_Copy]] = {group: [] for group in layouts}
         # A kept copy stops evictions. A sender that fills up would fall behind and need a snapshot
         # itself, and so would the next one.
-        self._is_cramped = is_cramped
+        self._is_cramped = is_out_of_space
 
     def pinned_index(self, group: int) -> int | None:
         """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""

@@ -44,7 +44,7 @@ class Changes:
         """
         return self._numbers[0]
 
-    def count(self) -> None:
+    def increment(self) -> None:
         """Increments the shared counter that tells other processes that the state may have changed.
 
         Call it after a change and before reporting the change. Thread-safe.
@@ -55,7 +55,7 @@ class Changes:
     def note_applied(self, group: int, generation: int, index: int) -> None:
         """Publishes the index of the last entry that a group's state has committed.
 
-        Call it before `count`. Thread-safe.
+        Call it before `increment`. Thread-safe.
         """
         with self._lock:
             noted = self._numbers[1 + group]

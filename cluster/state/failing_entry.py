@@ -52,7 +52,7 @@ class FailingEntry(FatalError):
         self.cause = cause
 
     @staticmethod
-    def behind(error: BaseException | None) -> FailingEntry | None:
+    def find_in(error: BaseException | None) -> FailingEntry | None:
         """Returns the FailingEntry that `error` is, or was raised from. A store that has failed
         refuses other threads with a plain FatalError, and one of those may end the process."""
         while error is not None and not isinstance(error, FailingEntry):

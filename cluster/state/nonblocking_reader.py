@@ -37,9 +37,9 @@ from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedState, FatalError, QuorepoError
 
-# Equal moments mean equal content. A moment is (how often a file was opened, SQLite's count of the
-# changes that this connection saw others make).
-Moment = tuple[int, int]
+# Equal versions mean equal content. A version is (how often a file was opened, SQLite's count of
+# the changes that this connection saw others make).
+StateVersion = tuple[int, int]
 
 
 class NonblockingReader:
@@ -66,7 +66,7 @@ class NonblockingReader:
             self._connection.close()
             self._connection = None
 
-    def moment(self) -> Moment | None:
+    def version(self) -> StateVersion | None:
         """Returns a value that changes whenever the group's SQLite state does; None if the state
         cannot be read now.
 
@@ -97,7 +97,7 @@ class NonblockingReader:
     def path(self, path: str) -> PathRow | None:
         """Looks up the repository at a normalized path without blocking.
 
-        It reads the state file that the last call of `moment` opened.
+        It reads the state file that the last call of `version` opened.
 
         Returns None if it is unknown, or cannot be read now.
         """
@@ -139,7 +139,7 @@ class NonblockingReader:
     ) -> dict[bytes, bytes | None] | None:
         """Returns the old values of the first `limit` refs that a request changed, by name. Empty
         if another request made that revision; None if the state cannot be read now."""
-        if self.moment() is None:
+        if self.version() is None:
             return None
         return self.read(
             lambda connection: dict(
@@ -155,7 +155,7 @@ class NonblockingReader:
     def lost_races(self, repository_id: str, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
         """Returns the ids of recent requests that failed on `ref` with a stale old value (see
         `by_key.lost_races_in`). Empty if the state cannot be read now."""
-        if self.moment() is None:
+        if self.version() is None:
             return []
         found = self.read(
             lambda connection: lost_races_in(connection, repository_id, ref, age_ms, limit)
@@ -165,7 +165,7 @@ class NonblockingReader:
     def read[Row](self, function: Callable[[sqlite3.Connection], Row | None]) -> Row | None:
         """Runs a short query on the state without blocking; None if it cannot be read now.
 
-        It reads the state file that the last call of `moment` opened.
+        It reads the state file that the last call of `version` opened.
         """
         if self._connection is None:
             return None

@@ -68,7 +68,7 @@ class Check:
 
         Returns whether more is left.
 
-        Raises StoreFails, CoreAway.
+        Raises StoreFails, CoreUnavailable.
         """
         page = self._node.read(self._layout.group, lambda state: stored_after(state, self._after))
         self._stores.check(self._tier.tier_id, self._cluster_id)  # an empty mount has lost nothing
@@ -88,7 +88,7 @@ class Check:
     def examine(self, names: Sequence[bytes]) -> None:
         """Verifies only these files in the tier, and repairs their bad copies.
 
-        Raises StoreFails, CoreAway.
+        Raises StoreFails, CoreUnavailable.
         """
         self._stores.check(self._tier.tier_id, self._cluster_id)
         self._heal_all(names)

@@ -108,7 +108,7 @@ class Evictor:
             else:
                 self.problem = _NOTHING_CAN_GO if self._is_exhausted and disk.space.low() else ""
 
-    def is_cramped(self) -> bool:
+    def is_out_of_space(self) -> bool:
         """Returns whether the disk is low on space, and nothing could be evicted."""
         return self._is_exhausted and self._lacking_bytes() > 0
 

@@ -32,7 +32,7 @@ from quorepo.cluster.tier.roll_call import ANSWERS, CALLS, WAIT_S, call_roll
 from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound, Rejected
 
-_FILES_AT_ONCE = 1000  # of one `Release`
+_BATCH_FILES = 1000  # of one `Release`
 _LEFTOVER_AGE_MS = 86_400_000
 _IF_A_COPY = "if this cluster is a trial or a copy, do nothing more with the tier"
 
@@ -41,7 +41,7 @@ Release = Callable[[Sequence[bytes]], Iterable[bytes]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Unneeded:
+class UnneededFiles:
     """The objects that one `tier expire` run would delete from the store."""
 
     files: dict[bytes, dict[str, list[Listed]]]  # the pieces of each copy; a row may have no copy
@@ -83,7 +83,7 @@ class Expiry:
         self._found_stopped: set[str] = set()  # clusters that did not answer; "" for all others
         self.retained: set[bytes] = set()  # unneeded, but protected by the bucket's retention
 
-    def plan(self, rows: Iterable[tuple[bytes, bool]]) -> Unneeded:
+    def plan(self, rows: Iterable[tuple[bytes, bool]]) -> UnneededFiles:
         """Lists the tier's unneeded files; changes nothing.
 
         `rows` are the cluster's files, each with whether it is needed. They are read after the
@@ -105,9 +105,11 @@ class Expiry:
             one for kind in (INCOMING, CALLS, ANSWERS) for one in self._store.bucket.listing(kind)
         )
         old = [one.name(self._cluster_id) for one in self._store.positions(self._cluster_id)[:-1]]
-        return Unneeded(files, [*old, *(one.name for one in left if one.modified_ms < before_ms)])
+        return UnneededFiles(
+            files, [*old, *(one.name for one in left if one.modified_ms < before_ms)]
+        )
 
-    def run(self, plan: Unneeded, release: Release) -> list[bytes]:
+    def run(self, plan: UnneededFiles, release: Release) -> list[bytes]:
         """Deletes the planned files that the cluster still does not need, and returns them."""
         store, names = self._store, sorted(plan.files)
         deleted: list[bytes] = []
@@ -119,8 +121,8 @@ class Expiry:
 
         if names:
             self.refuse_running()
-        for start in range(0, len(names), _FILES_AT_ONCE):
-            batch = names[start : start + _FILES_AT_ONCE]
+        for start in range(0, len(names), _BATCH_FILES):
+            batch = names[start : start + _BATCH_FILES]
             self._refuse_other_clusters()  # the operator may have taken long to confirm
             copies = (copy for name in batch for copy in plan.files[name])
             list(parallel_map(lambda copy: store.mark(copy, "expired"), copies))  # D1

@@ -14,7 +14,7 @@ from typing import NamedTuple, NoReturn
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnusable
 from quorepo.cluster.backup.archive.tier_store import CLUSTERS, copy_of
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import Tier, tier_of
@@ -99,7 +99,7 @@ class TierTasks:
         self.threads.wake()
         report = self.report()
         if report != self._heard.report or self._heard.silent_ms >= _SILENT_MS_MAX:
-            with contextlib.suppress(CoreAway):  # the next tick repeats it
+            with contextlib.suppress(CoreUnavailable):  # the next tick repeats it
                 self._node.report_tier(report)
 
     def _update_role(self) -> None:

@@ -43,7 +43,7 @@ class Uploader:
     def step(self, cluster_id: str, backlog_bytes_max: int) -> bool:
         """Uploads one batch to the tier, and returns whether there was one.
 
-        Raises StoreFails, CoreAway.
+        Raises StoreFails, CoreUnavailable.
         """
         node, group = self._node, self._layout.group
         self._propose_stored()

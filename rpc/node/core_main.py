@@ -115,9 +115,9 @@ def _fence_settings(config: NodeConfig) -> FenceSettings:
     backup = config.backup
     if not backup.url:
         return FenceSettings()
-    from quorepo.cluster.backup.site.inquiry import Inquiry  # loads the store's library
+    from quorepo.cluster.backup.site.inquiry import TakeoverCheck  # loads the store's library
 
-    return FenceSettings(Inquiry(backup.url, backup.key_file, backup.lease_s), backup.lease_s)
+    return FenceSettings(TakeoverCheck(backup.url, backup.key_file, backup.lease_s), backup.lease_s)
 
 
 def _formation_plan(config: NodeConfig) -> FormationPlan:

@@ -302,7 +302,7 @@ def test_an_idle_job_reads_no_state_until_the_next_change(node, part, monkeypatc
         rested = time.time()
         eventually(lambda: sample(node, SUCCESS, job) > rested, what="a rest counts as a success")
         looks.clear()
-        changes.count()
+        changes.increment()
         eventually(lambda: looks, what="a look after the change")
 
 

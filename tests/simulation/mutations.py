@@ -420,7 +420,7 @@ MUTATIONS |= {
         tier, "note_stored", "if tier.epoch != command.epoch:", "if False:"
     ),
     "tier S2: no copy is read back": source(
-        tier_store.TierStore, "_put", "if is_sound(self, blob, copy):", "if True:"
+        tier_store.TierStore, "_put", "if is_intact(self, blob, copy):", "if True:"
     ),
     "tier S3: stored without the archive": source(
         stores.TierAndArchive, "_store", "if archive is None:", "if True:"

@@ -68,7 +68,7 @@ class _Source(SnapshotSource):
             space=cast(Any, None),
             metrics=cast(Any, None),
             is_in_doubt=lambda group: False,
-            is_cramped=lambda: False,
+            is_out_of_space=lambda: False,
             monotonic=lambda: node.events.now,
         )
         self._node = node

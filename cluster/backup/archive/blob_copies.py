@@ -26,7 +26,7 @@ from quorepo.storage.disk.lfs_files import lfs_oid
 
 PACKS, LFS, STATES = "packs", "lfs", "states"
 PIECE_BYTES = 8 * 1024**2  # part of the format
-_PIECES_AT_ONCE = 4
+_PARALLEL_PIECES = 4
 _SMALL_BYTES = 1024**2
 
 # Where this disk may have the files of a pack's blob, given a repository id and a digest.
@@ -124,7 +124,7 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
             piece = _read_piece(blob, files, number * PIECE_BYTES)
             return archive.create(pieces[number], piece, compress=blob.kind == STATES)
 
-        list(parallel_map(send, lacking, _PIECES_AT_ONCE))
+        list(parallel_map(send, lacking, _PARALLEL_PIECES))
     return True
 
 
@@ -137,7 +137,7 @@ def copy_blob(source: Archive, target: Archive, blob: Blob) -> bool:
     copy, lacking = lacking_pieces(target, blob)
     if not lacking:
         return True
-    sound = next((one for one in stored_copies(source, blob) if is_sound(source, blob, one)), None)
+    sound = next((one for one in stored_copies(source, blob) if is_intact(source, blob, one)), None)
     if sound is None:
         return False
     with contextlib.suppress(ArchiveDamaged):  # no copy needs its derived files
@@ -153,7 +153,7 @@ def copy_blob(source: Archive, target: Archive, blob: Blob) -> bool:
             target.create(f"{copy}.{number}", piece, compress=False)
         return piece is not None
 
-    sent = list(parallel_map(send, lacking, _PIECES_AT_ONCE))
+    sent = list(parallel_map(send, lacking, _PARALLEL_PIECES))
     return all(sent)
 
 
@@ -229,7 +229,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
     faults = []
     for copy in stored_copies(archive, blob):
         try:
-            write_checked(blob, parallel_map(read, blob.pieces(copy), _PIECES_AT_ONCE), targets)
+            write_checked(blob, parallel_map(read, blob.pieces(copy), _PARALLEL_PIECES), targets)
         except ArchiveDamaged as fault:
             faults.append(fault)
         else:
@@ -237,9 +237,9 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
     raise faults[-1]
 
 
-def is_sound(archive: Archive, blob: Blob, copy: str) -> bool:
+def is_intact(archive: Archive, blob: Blob, copy: str) -> bool:
     """Downloads one archived copy of a large file, and returns whether its digests match."""
-    pieces = parallel_map(archive.view, blob.pieces(copy), _PIECES_AT_ONCE)
+    pieces = parallel_map(archive.view, blob.pieces(copy), _PARALLEL_PIECES)
     coming, rest = (piece or b"" for piece in pieces), memoryview(b"")
     try:
         for expected, left in blob.files:

@@ -47,7 +47,7 @@ TIMEOUT_S = 120.0
 INCOMING = "incoming"  # files that do not have their names yet, and probes; an expiry deletes them
 PROBE = "conditional-write"
 _LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
-_LARGE_AT_ONCE = 32  # about the most large objects that one process moves at a time
+_PARALLEL_LARGE_FILES = 32  # about the most large objects that one process moves at a time
 _SLOW_LINK_TIMEOUTS = 5  # then a piece of 8 MiB needs 112 kbit/s
 _PAUSE_S_MIN, _PAUSE_S_MAX, _PAUSE_FACTOR = 0.1, 2.0, 3  # between two attempts
 
@@ -427,7 +427,7 @@ class Bucket:
             started = time.monotonic()
             put(self._patient_store)
             bytes_in_timeout = len(data) * self._timeout_s / (time.monotonic() - started)
-            self._is_link_slow = bytes_in_timeout < _LARGE_AT_ONCE * _LARGEST_BYTES
+            self._is_link_slow = bytes_in_timeout < _PARALLEL_LARGE_FILES * _LARGEST_BYTES
 
     @functools.cached_property
     def _patient_store(self) -> ObjectStore:
@@ -444,7 +444,7 @@ class Bucket:
             client_options={
                 "allow_http": self.url.allows_http,
                 "read_timeout": timedelta(seconds=silence_s),
-                "timeout": timedelta(seconds=_LARGE_AT_ONCE * silence_s),
+                "timeout": timedelta(seconds=_PARALLEL_LARGE_FILES * silence_s),
             },
             # The pauses are random, and the library's ten retries may end within two seconds.
             retry_config={

@@ -207,7 +207,7 @@ class ArchiveFeed:
             self._news.set()
         self._requests[request.id] = request, time.monotonic() + _REQUEST_TTL_S
 
-    def hear(self, peers: Iterable[core_pb2.CoreStatus]) -> None:
+    def update_from_peers(self, peers: Iterable[core_pb2.CoreStatus]) -> None:
         """Updates the backup's progress from the status of each group's leader, or of any peer if
         none is known.
         """

@@ -76,7 +76,7 @@ LATEST = Moment()
 
 
 @dataclasses.dataclass(slots=True)
-class Rebuilt:
+class RebuiltState:
     """A group's state, rebuilt from the backup archive into a scratch file.
 
     The caller may change it, and must close it.
@@ -178,7 +178,7 @@ def _begun_ms(archive: Archive, number: int) -> int:
     return min((stamp.time_ms for log in logs for stamp in log.bases()), default=_NEVER)
 
 
-def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
+def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> RebuiltState:
     """Rebuilds a group's state at a point in time, in files in `folder`.
 
     It stops at a hole, and says so in `missing`.
@@ -199,7 +199,9 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
         except ArchiveDamaged as fault:
             faults.append(str(fault))
             continue
-        rebuilt = Rebuilt(log, state, connect_writer(state), Catalog(catalog), passed_over=faults)
+        rebuilt = RebuiltState(
+            log, state, connect_writer(state), Catalog(catalog), passed_over=faults
+        )
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(rebuilt.close)
             _check_base(rebuilt, stamp.log_index)
@@ -267,7 +269,7 @@ def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> ar
     return base
 
 
-def _check_base(rebuilt: Rebuilt, index: int) -> None:
+def _check_base(rebuilt: RebuiltState, index: int) -> None:
     try:
         check_format(rebuilt.state, rebuilt.path, rebuilt.log.group)
     except FatalError as error:
@@ -281,7 +283,7 @@ def _check_level(log: ArchivedLog, level: int, index: int) -> None:
         raise ArchiveTooNew(log.folder, why, index)
 
 
-def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
+def _replay(rebuilt: RebuiltState, moment: Moment, hint: int) -> None:
     try:
         rebuilt.state.execute("BEGIN")
         if not _apply_log(rebuilt, moment, hint):
@@ -294,7 +296,7 @@ def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
         ) from error
 
 
-def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
+def _apply_log(rebuilt: RebuiltState, moment: Moment, hint: int) -> bool:
     """Replays the log up to the moment; returns whether the log was seen to go past it."""
     log = rebuilt.log
     with contextlib.closing(log.walk(rebuilt.position.applied_index, hint)) as segments:
@@ -321,7 +323,7 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
     return False
 
 
-def _apply(rebuilt: Rebuilt, entries: Sequence[Entry]) -> None:
+def _apply(rebuilt: RebuiltState, entries: Sequence[Entry]) -> None:
     """Applies archived entries. Raises ArchiveTooNew for one that fails: the node that archived it
     had applied it, so another release can."""
     try:
@@ -333,7 +335,7 @@ def _apply(rebuilt: Rebuilt, entries: Sequence[Entry]) -> None:
         raise ArchiveTooNew(rebuilt.log.folder, why, error.index, earlier) from error
 
 
-def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
+def apply_members(rebuilt: RebuiltState, is_reached: Callable[[], bool]) -> None:
     """Applies the next log entry's transactions one by one, until `is_reached` returns True.
 
     The state then belongs to no index of the log, so it serves only to read a repository.
@@ -355,7 +357,7 @@ def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
             _apply(rebuilt, [dataclasses.replace(entry, index=at, data=data)])
 
 
-def _verify_end(rebuilt: Rebuilt, moment: Moment) -> None:
+def _verify_end(rebuilt: RebuiltState, moment: Moment) -> None:
     """Checks against receipts and bases whether the log really ends where the replay did, and
     records the result in `rebuilt`."""
     log, reached = rebuilt.log, rebuilt.position.applied_index

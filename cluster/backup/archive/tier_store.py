@@ -15,7 +15,7 @@ from quorepo.cluster.backup.archive.archive import TIER_ID, Archive
 from quorepo.cluster.backup.archive.blob_copies import (
     Blob,
     copy_blob,
-    is_sound,
+    is_intact,
     lacking_pieces,
     upload,
 )
@@ -148,7 +148,7 @@ class TierStore(Archive):
         unreliable; with `read`, also verifies its bytes.
         """
         copy, lacking = lacking_pieces(self, blob)
-        return not lacking and (not read or is_sound(self, blob, copy))
+        return not lacking and (not read or is_intact(self, blob, copy))
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
         """Uploads a pack or LFS file from one of the local `places` unless the tier has a usable
@@ -169,7 +169,7 @@ class TierStore(Archive):
             if not write():
                 return False
             copy = self._current_copy(blob)
-            if is_sound(self, blob, copy):
+            if is_intact(self, blob, copy):
                 return True
             self.mark(copy, "damaged")
         raise ArchiveUnavailable(f"the store lost or damaged {_COPIES_TRIED} copies of {blob.name}")

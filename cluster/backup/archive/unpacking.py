@@ -22,18 +22,18 @@ from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
-from quorepo.cluster.backup.archive.replay import Rebuilt
+from quorepo.cluster.backup.archive.replay import RebuiltState
 from quorepo.cluster.state.machine.packs import add_packs
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
-_LARGE_AT_ONCE = 8  # each has several pieces under way
+_PARALLEL_LARGE_FILES = 8  # each has several pieces under way
 _BATCH_BYTES = 64 * 1024**2
 _BLOCK_BYTES = 4096
 
 
-class Fetched(NamedTuple):
+class FetchResult(NamedTuple):
     """The result of downloading one pack from the backup archive."""
 
     source: Source
@@ -41,7 +41,7 @@ class Fetched(NamedTuple):
 
 
 def plan_packs(
-    rebuilt: Rebuilt,
+    rebuilt: RebuiltState,
     repository_id: str | None = None,
     is_held: Callable[[bytes], bool] = lambda digest: False,
 ) -> list[Source]:
@@ -79,7 +79,7 @@ def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, ...]:
     return folder / f"{digest.hex()}.pack", folder / f"{digest.hex()}.idx"
 
 
-def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> Iterator[Fetched]:
+def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> Iterator[FetchResult]:
     """Writes the packs into `folder`, checked and without a sync. It keeps the sound files of an
     earlier run, and reads each segment once."""
     batches: dict[object, list[Source]] = {}
@@ -89,7 +89,9 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
     large = [one for one in batches.values() if _has_many_pieces(one[0])]
     small = [one for one in batches.values() if not _has_many_pieces(one[0])]
     fetch = functools.partial(_fetch, log, folder)
-    for fetched in chain(parallel_map(fetch, large, _LARGE_AT_ONCE), parallel_map(fetch, small)):
+    for fetched in chain(
+        parallel_map(fetch, large, _PARALLEL_LARGE_FILES), parallel_map(fetch, small)
+    ):
         yield from fetched
 
 
@@ -120,7 +122,7 @@ def _has_many_pieces(source: Source) -> bool:
     return source.pack.pack_bytes + source.pack.index_bytes > PIECE_BYTES
 
 
-def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[Fetched]:
+def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[FetchResult]:
     fetched = []
     in_segment = functools.cache(lambda: _segments_packs(log, sources[0]))
     for source in sources:
@@ -137,7 +139,7 @@ def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[Fetche
                         fetch_derived(log.archive, piece, folder, source.pack.digest)
             except ArchiveDamaged as error:
                 fault = why_not or str(error)
-        fetched.append(Fetched(source, fault))
+        fetched.append(FetchResult(source, fault))
     return fetched
 
 

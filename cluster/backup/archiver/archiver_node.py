@@ -37,7 +37,7 @@ _PROPOSE_TIMEOUT_MS = 10_000
 _BUSY_TIMEOUT_S = 5.0
 
 
-class CoreAway(Unavailable):
+class CoreUnavailable(Unavailable):
     """Raised when the archiver must wait for the node's core (Raft) process.
 
     For example, the core is not running, or a group has no leader. The health check already reports
@@ -96,7 +96,7 @@ class OwnNode:
             answer = _call(self._stub.Load, request)
 
     def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
-        """Proposes an idempotent command. Raises CoreAway unless it was applied."""
+        """Proposes an idempotent command. Raises CoreUnavailable unless it was applied."""
         command.version, command.request_id = COMMAND_VERSION, secrets.token_bytes(16)
         command.first_seen_ms, command.actor = time.time_ns() // 1_000_000, "archiver"
         request = core_pb2.ProposeRequest(
@@ -104,7 +104,7 @@ class OwnNode:
         )
         answer = _call(self._stub.Propose, request)
         if answer.outcome != core_pb2.OUTCOME_APPLIED:
-            raise CoreAway(answer.reason)
+            raise CoreUnavailable(answer.reason)
         return answer.result
 
     def read_index(self, group: int) -> int:
@@ -123,7 +123,7 @@ class OwnNode:
         if answer.gone:
             return None
         if not answer.entries:
-            raise CoreAway(f"entry {first} of group {group} is not applied yet")
+            raise CoreUnavailable(f"entry {first} of group {group} is not applied yet")
         return [
             Entry(group, index, one.term, one.time_ms, cast(EntryKind, one.kind), one.data)
             for index, one in enumerate(answer.entries, first)
@@ -209,4 +209,4 @@ def _call[T](method: Callable[..., T], request: Any) -> T:
     try:
         return method(request, timeout=_CALL_TIMEOUT_S)
     except grpc.RpcError as error:
-        raise CoreAway(f"the core does not answer: {error.details()}") from error
+        raise CoreUnavailable(f"the core does not answer: {error.details()}") from error

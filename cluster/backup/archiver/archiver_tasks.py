@@ -24,7 +24,7 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
@@ -120,7 +120,7 @@ class Archiver:
         while True:
             try:
                 return self._node.wait(timeout_s)
-            except CoreAway:  # it starts, or has no cluster yet
+            except CoreUnavailable:  # it starts, or has no cluster yet
                 time.sleep(_CORE_RETRY_S)
 
     # ---- the tasks
@@ -154,7 +154,7 @@ class Archiver:
             if led := self._current(group):
                 led.keep_restorable(self.view.requests)
             elif group in self._refused:
-                raise CoreAway("the archive is still refused")  # keeps this task's problem
+                raise CoreUnavailable("the archive is still refused")  # keeps this task's problem
         except ArchiveUnusable as fault:
             self._refuse(group, fault)
             raise
@@ -222,7 +222,7 @@ class Archiver:
         return problem
 
     def _report(self) -> None:
-        with self._reporting, contextlib.suppress(CoreAway):  # the next tick repeats it
+        with self._reporting, contextlib.suppress(CoreUnavailable):  # the next tick repeats it
             report = archiver_pb2.ArchiverReport(
                 survey=self._survey if self.leads_directory() else None,
                 problems=self.threads.problems(),

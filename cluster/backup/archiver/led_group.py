@@ -69,7 +69,7 @@ class GroupBackup:
     ) -> None:
         self.view = view  # the caller keeps it current
         self._timeline, self._node, self._config = timeline, timeline.node, config
-        self._record = timeline.secure()
+        self._record = timeline.find_or_create()
         self._on_progress, self._open_tier = on_progress, open_tier
         self._log = ArchivedLog(timeline.archive, self._record.number, group)
         self._upload = LogUpload(
@@ -157,7 +157,7 @@ class GroupBackup:
 
     def _check_and_write_base(self, waiting: Sequence[archiver_pb2.BackupWish]) -> None:
         """Writes a base if the newest moment is not restorable, or if one is due or requested."""
-        self._record = self._timeline.secure()
+        self._record = self._timeline.find_or_create()
         if waiting or not self._upload.index:
             self._upload.write_receipt()
 

@@ -12,7 +12,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline, timeline_numbers
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
 from quorepo.internal.v1 import archive_pb2
 
@@ -38,7 +38,7 @@ class OwnTimeline:
         self._owned: archive_pb2.Timeline | None = None
         self._lock = threading.Lock()
 
-    def secure(self) -> archive_pb2.Timeline:
+    def find_or_create(self) -> archive_pb2.Timeline:
         """Finds or creates this cluster's timeline record. Raises ArchiveUnusable for a foreign
         archive or a missing key, without writing, and for a store without conditional writes."""
         with self._lock:
@@ -71,7 +71,7 @@ class OwnTimeline:
         rows = [self.node.read(group, _newest_row) for group in self._groups]
         number, begun_ms, cause, former_id = rows[0]
         if any(row[0] != number for row in rows):
-            raise CoreAway("the groups are not in one timeline yet")
+            raise CoreUnavailable("the groups are not in one timeline yet")
         record = archive_pb2.Timeline(
             number=number,
             cluster_id=self._cluster_id,

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Set
 
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable
 from quorepo.internal.v1.archiver_pb2 import ArchiverProblem
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.processes.logs import fields
@@ -69,7 +69,7 @@ class RepeatedTasks:
         triggers = self._triggers()
         try:
             has_more = step()
-        except CoreAway as error:
+        except CoreUnavailable as error:
             log.debug("%s waits", self._subject, extra=fields(task=name, error=str(error)))
             return False
         except Exception as error:  # a thread that ended would stop its task unseen

@@ -31,7 +31,7 @@ from quorepo.internal.v1 import access_pb2, log_pb2
 _IMPORTING = re.compile(r"\.importing/[0-9a-f-]{32,36}-[0-9a-f]{8}(-left)*")
 
 
-class Repaired(NamedTuple):
+class RepairedOperation(NamedTuple):
     """A half-finished repository operation that a restore completed or undid."""
 
     path: str
@@ -39,7 +39,9 @@ class Repaired(NamedTuple):
     what: str
 
 
-def repair_half_done_operations(draft: Draft, later: Connection | None = None) -> list[Repaired]:
+def repair_half_done_operations(
+    draft: Draft, later: Connection | None = None
+) -> list[RepairedOperation]:
     """Completes or rolls back the repository operations that only one of two Raft groups had
     applied at the restore point.
 
@@ -54,7 +56,7 @@ class _Repairer:
         self._directory = draft.directory
         self._later = later
 
-    def run(self) -> Iterator[Repaired]:
+    def run(self) -> Iterator[RepairedOperation]:
         yield from self._free_paths()
         for group, state in self._draft.storage.items():
             # Watchers would hold a rename back for entries that the new timeline lacks.
@@ -76,7 +78,7 @@ class _Repairer:
                 if (repository := load(state, key)) and repository.counter < tombstone:
                     self._directory.execute("DELETE FROM buried WHERE repository_id = ?", (key,))
 
-    def _free_paths(self) -> Iterator[Repaired]:
+    def _free_paths(self) -> Iterator[RepairedOperation]:
         query = "SELECT path, repository_id, group_id FROM paths"
         for path, key, group in self._directory.execute(query).fetchall():
             repository = load(self._draft.states[group], key)
@@ -85,18 +87,18 @@ class _Repairer:
             if repository is None:  # or a retry of the request would create it without a path
                 self._draft.apply(group, log_pb2.BuryRepository(repository_id=key))
             self._draft.apply(GROUP_DIRECTORY, log_pb2.ReleasePath(path=path, repository_id=key))
-            yield Repaired(path, key, "stays deleted" if repository else "creation undone")
+            yield RepairedOperation(path, key, "stays deleted" if repository else "creation undone")
 
     def _repair(
         self, group: int, key: str, path: str, imported: PathAnswer | None
-    ) -> Repaired | None:
+    ) -> RepairedOperation | None:
         is_hidden = bool(_IMPORTING.fullmatch(path))
         if (not imported.is_filled) if imported else is_hidden:
             self._draft.apply(group, log_pb2.DeleteRepository(repository_id=key))
             if path:
                 release = log_pb2.ReleasePath(path=path, repository_id=key)
                 self._draft.apply(GROUP_DIRECTORY, release)
-            return Repaired(imported.path if imported else path, key, "import undone")
+            return RepairedOperation(imported.path if imported else path, key, "import undone")
         if path and not is_hidden:
             return None
         later = paths_of(self._later, key) if self._later else []
@@ -130,13 +132,15 @@ class _Repairer:
                 kept[gain.subject] = gain.old
         self._grant(key, kept)
 
-    def _complete_restrictions(self, state: Connection, key: str, kind: str) -> Iterator[Repaired]:
+    def _complete_restrictions(
+        self, state: Connection, key: str, kind: str
+    ) -> Iterator[RepairedOperation]:
         for path in paths_of(self._directory, key):
             missing = missing_restrictions(self._draft, state, key, path, kind)
             if roles := {gain.subject: gain.old for gain in missing}:
                 self._grant(key, roles)
                 listed = ", ".join(f"{role} for {subject}" for subject, role in roles.items())
-                yield Repaired(path, key, f"restrictions completed ({listed})")
+                yield RepairedOperation(path, key, f"restrictions completed ({listed})")
 
     def _grant(self, key: str, roles: dict[str, str]) -> None:
         for subject, role in roles.items():
@@ -164,7 +168,9 @@ class _Repairer:
             paths[answer.repository_id] = answer.path
         return paths
 
-    def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Repaired:
+    def _name(
+        self, group: int, key: str, wanted: list[str], what: str, old: str = ""
+    ) -> RepairedOperation:
         path = next(filter(self._is_free, itertools.chain(wanted, spare_paths(key))))
         self._draft.apply(
             GROUP_DIRECTORY,
@@ -173,12 +179,12 @@ class _Repairer:
             else log_pb2.ReservePath(path=path, repository_id=key, group=group),
         )
         if path in wanted:
-            return Repaired(path, key, what)
+            return RepairedOperation(path, key, what)
         for subject in subjects_to_deny(self._directory):
             denial = access_pb2.SetGrant(subject=subject, scope=key, role="none")
             self._draft.apply(GROUP_DIRECTORY, access_pb2.ChangeAccess(set_grant=denial))
         why = f"{wanted[0]} is taken" if wanted else "its path is unknown"
-        return Repaired(path, key, f"{what}, but {why}")
+        return RepairedOperation(path, key, f"{what}, but {why}")
 
     def _rename(self, group: int, key: str, old: str, new: str) -> log_pb2.RenamePath:
         state = self._draft.states[group]

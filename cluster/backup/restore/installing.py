@@ -37,7 +37,7 @@ from quorepo.storage.failpoints import failpoint
 class Installable(Protocol):
     """The interface of a group's open scratch state that can be installed in a data directory.
 
-    `Rebuilt` is one implementation.
+    `RebuiltState` is one implementation.
     """
 
     path: Path

@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archive.timelines import (
     timeline_name,
     timeline_numbers,
 )
-from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
+from quorepo.cluster.backup.restore.restore_plan import CAUSE, RestorePlan
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
@@ -65,7 +65,9 @@ class OwnArchive:
         """Opens the archive, and creates a missing folder. Returns None without a backup.url."""
         return Archive.open(self._url, self._key_file, create=True) if self._url else None
 
-    def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
+    def claim(
+        self, plan: RestorePlan, number: int, cluster_id: str, say: Callable[[str], None]
+    ) -> None:
         """Creates the restored cluster's timeline in its backup archive, and waits until the old
         cluster's write leases have expired.
         """

@@ -19,21 +19,21 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.tier_store import ID, TierStore
 from quorepo.cluster.backup.archive.timelines import owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import (
-    Fetched,
+    FetchResult,
     batches_of,
     fetch_packs,
     fetched_paths,
 )
-from quorepo.cluster.backup.restore.restore_plan import Plan
+from quorepo.cluster.backup.restore.restore_plan import RestorePlan
 from quorepo.storage.errors import QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint
 
-_FILES_AT_ONCE = 8
+_PARALLEL_FILES = 8
 _OTHER_PLACE = "set tier.url to an empty place, or remove it if everything fits on this disk"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class TierOrder:
+class TierSettings:
     """The [tier] settings for a restore. A rehearsal must not use the original cluster's tier."""
 
     url: str
@@ -48,11 +48,13 @@ class OwnTier:
     oldest first.
     """
 
-    def __init__(self, order: TierOrder, source: Archive, own_clusters: Sequence[str]) -> None:
+    def __init__(
+        self, settings: TierSettings, source: Archive, own_clusters: Sequence[str]
+    ) -> None:
         """Opens the tier and reads its id. Raises Rejected for a wrong URL or key."""
-        self._order, self._source, self._own_clusters = order, source, own_clusters
+        self._settings, self._source, self._own_clusters = settings, source, own_clusters
         try:
-            self._store = TierStore.open(order.url, order.key_file)
+            self._store = TierStore.open(settings.url, settings.key_file)
             self.tier_id = self._store.read(ID)  # None: an empty place, until `fill`
             if self.tier_id is None:
                 self._store.refuse_foreign(own_clusters[-1])
@@ -65,7 +67,7 @@ class OwnTier:
             ) from error
         self.location, self.is_new = self._store.bucket.url.location, self.tier_id is None
 
-    def is_used_by(self, plan: Plan) -> bool:
+    def is_used_by(self, plan: RestorePlan) -> bool:
         """Returns whether the cluster that is being restored will use the store at tier.url as its
         tier.
 
@@ -78,7 +80,7 @@ class OwnTier:
         clusters = self._store.clusters()
         if clusters and clusters.issubset(self._own_clusters):
             return True
-        if self._order.is_rehearsal:
+        if self._settings.is_rehearsal:
             raise Rejected(
                 f"a rehearsal must not use the tier in {self.location}",
                 unchanged=True,
@@ -93,14 +95,18 @@ class OwnTier:
             )
         return True
 
-    def lacking(self, plan: Plan) -> set[bytes]:
+    def lacking(self, plan: RestorePlan) -> set[bytes]:
         """Returns the files that the restored state expects in the tier, but that have no complete,
         usable copy there.
         """
         return _lacking(self._store, plan)
 
     def fill(
-        self, plan: Plan, archive: Archive | None, folder: Path, advance: Callable[[int, int], None]
+        self,
+        plan: RestorePlan,
+        archive: Archive | None,
+        folder: Path,
+        advance: Callable[[int, int], None],
     ) -> set[bytes]:
         """Uploads each cold file that the tier or the new cluster's `archive` lacks (rule S3),
         using `folder` as scratch space.
@@ -136,7 +142,7 @@ class OwnTier:
     def _copy(
         self, log: ArchivedLog, batch: Iterable[Source], archive: Archive | None, folder: Path
     ) -> Collection[bytes]:
-        def failure(fetched: Fetched) -> bytes:
+        def failure(fetched: FetchResult) -> bytes:
             name, blob = fetched.source.pack.digest, Blob.of_pack(fetched.source.pack)
             paths = fetched_paths(folder, name)
             try:
@@ -152,12 +158,12 @@ class OwnTier:
         folder.mkdir(mode=0o700, exist_ok=True)
         try:
             fetched = list(fetch_packs(log, batch, folder))
-            return set(filter(None, parallel_map(failure, fetched, _FILES_AT_ONCE)))
+            return set(filter(None, parallel_map(failure, fetched, _PARALLEL_FILES)))
         finally:
             shutil.rmtree(folder)
 
 
-def _lacking(store: Archive, plan: Plan) -> set[bytes]:
+def _lacking(store: Archive, plan: RestorePlan) -> set[bytes]:
     pieces = {one.name for kind in (PACKS, LFS) for one in store.bucket.listing(kind)}
     marks = store.marks()
     blobs = (

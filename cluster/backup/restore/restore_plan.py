@@ -20,7 +20,7 @@ from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
     Moment,
-    Rebuilt,
+    RebuiltState,
     rebuild,
     refuse_too_old,
     starts,
@@ -29,10 +29,13 @@ from quorepo.cluster.backup.archive.replay import (
 )
 from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import plan_packs
-from quorepo.cluster.backup.restore.cut_operations import Repaired, repair_half_done_operations
+from quorepo.cluster.backup.restore.cut_operations import (
+    RepairedOperation,
+    repair_half_done_operations,
+)
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.former_safeguards import archived_safeguards
-from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
+from quorepo.cluster.backup.restore.revocations import Narrowing, reapply_revocations
 from quorepo.cluster.backup.restore.unread_changes import unread_changes
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import cluster_level
@@ -47,7 +50,7 @@ CAUSE = "restore"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Wanted:
+class RestoreSource:
     """The source of a whole-cluster restore: the archive, the timeline and the point in time."""
 
     archive: Archive
@@ -58,13 +61,15 @@ class Wanted:
     keeps_stored: bool = False  # the node has a tier, so stored files need not come to its disk
 
 
-class Plan:
+class RestorePlan:
     """The group states that a whole-cluster restore will install, and the packs that they need.
 
     Create a plan with the function `planned`.
     """
 
-    def __init__(self, wanted: Wanted, number: int, folder: Path, stack: contextlib.ExitStack):
+    def __init__(
+        self, wanted: RestoreSource, number: int, folder: Path, stack: contextlib.ExitStack
+    ):
         self._wanted = wanted
         self._number = number  # of the new timeline
         self._folder = folder
@@ -104,12 +109,12 @@ class Plan:
         self.voters = draft.forget_members()
 
         self.purged = draft.purge(wanted.archive.purged())
-        self.repaired: list[Repaired] = repair_half_done_operations(
+        self.repaired: list[RepairedOperation] = repair_half_done_operations(
             draft, later[0].state if later else None
         )
 
         ends = [(one.state, self._later_storage(one.log.timeline)) for one in later]
-        carried = carry_revocations(draft, ends, wanted.narrowing)
+        carried = reapply_revocations(draft, ends, wanted.narrowing)
         self.revoked, self.restricted, self.lost_rules = carried
 
         self.tier_id = b""  # at the moment
@@ -117,7 +122,7 @@ class Plan:
         self.sources: dict[int, list[Source]] = {}  # of the other files
         self._plan_sources()
 
-    def fetch_too(self, names: Collection[bytes]) -> None:
+    def fetch_from_archive(self, names: Collection[bytes]) -> None:
         """Plans to fetch these files from the archive, instead of relying on the tier."""
         for stored in self.stored.values():
             for name in names:
@@ -136,7 +141,7 @@ class Plan:
             names = list(self.stored[group])
             self.draft.apply(group, log_pb2.Stored(tier_id=tier_id, epoch=1, names=names))
 
-    def _take_tier_rows(self, rebuilt: Rebuilt) -> dict[bytes, Source]:
+    def _take_tier_rows(self, rebuilt: RebuiltState) -> dict[bytes, Source]:
         """Deletes the state's tier rows, because they say nothing of today's stores. Returns the
         needed files that were stored, each with its own source in the archive (rule S3)."""
         state, stored = rebuilt.state, {}
@@ -221,7 +226,7 @@ class Plan:
             )
         return min(numbers, default=newest)
 
-    def _later_directories(self) -> Iterator[Rebuilt]:
+    def _later_directories(self) -> Iterator[RebuiltState]:
         """The directory at the end of the restored timeline, and of each timeline since."""
         archive = self._wanted.archive
         first = self.timeline + (self._wanted.moment == LATEST)
@@ -248,7 +253,7 @@ class Plan:
                 self.notes.append(f"later moves may be missing: {end.missing}")
             yield end.state
 
-    def _readable_end(self, log: ArchivedLog) -> Rebuilt:
+    def _readable_end(self, log: ArchivedLog) -> RebuiltState:
         """Rebuilds the last state that this release understands, and adds the rest to `unread`."""
         moment, rebuilt = LATEST, None
         try:
@@ -265,17 +270,17 @@ class Plan:
                 self.unread.append(f"all changes of access in timeline {log.timeline}{since}")
                 self.unread += unread_changes(log, index)
 
-    def _rebuild(self, log: ArchivedLog, name: str, moment: Moment) -> Rebuilt:
+    def _rebuild(self, log: ArchivedLog, name: str, moment: Moment) -> RebuiltState:
         rebuilt = rebuild(log, self._folder / f"{name}-{log.timeline}", moment)
         self._stack.callback(rebuilt.close)
         return rebuilt
 
 
 @contextlib.contextmanager
-def planned(wanted: Wanted, number: int, folder: Path) -> Iterator[Plan]:
+def planned(wanted: RestoreSource, number: int, folder: Path) -> Iterator[RestorePlan]:
     """Plans a restore from the archive, and closes the plan's resources after the block.
 
     `number` is the restored cluster's timeline. Raises NotFound and the archive's errors.
     """
     with contextlib.ExitStack() as stack:
-        yield Plan(wanted, number, folder, stack)
+        yield RestorePlan(wanted, number, folder, stack)

@@ -77,7 +77,7 @@ class ReappliedRevocations(NamedTuple):
     lost_rules: list[str]
 
 
-def carry_revocations(
+def reapply_revocations(
     draft: Draft, ends: Sequence[tuple[Connection, Iterable[Connection]]], narrowing: Narrowing
 ) -> ReappliedRevocations:
     """Reapplies to the restored directory the revocations, and the moves into more restricted

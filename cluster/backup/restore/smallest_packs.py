@@ -18,7 +18,7 @@ from quorepo.storage.maintenance.consolidate import merge_packs
 from quorepo.storage.maintenance.replacement import NewPack, check_replacement
 from quorepo.storage.packs.pack_set import PackCache
 
-_AT_ONCE = 100  # fits into the usual limit of 1,024 open files
+_PACKS_PER_MERGE = 100  # fits into the usual limit of 1,024 open files
 
 
 def merge_smallest_packs(
@@ -37,8 +37,8 @@ def merge_smallest_packs(
         for packs in crowded:
             packs.sort(key=lambda location: -location.pack_bytes)
             small = packs[limits.open_packs_max // 2 :]
-            for start in range(0, len(small), _AT_ONCE):
-                _merge(state, scratch, limits, small[start : start + _AT_ONCE])
+            for start in range(0, len(small), _PACKS_PER_MERGE):
+                _merge(state, scratch, limits, small[start : start + _PACKS_PER_MERGE])
 
 
 def _merge(

@@ -163,7 +163,7 @@ class TargetDisk:
                 for one in commands
             )
 
-    def found(self, cluster_id: str) -> log_pb2.Configuration:
+    def bootstrap(self, cluster_id: str) -> log_pb2.Configuration:
         """Resets the data directory to a new replica without a state, as the only voter of the new
         cluster.
         """

@@ -29,8 +29,8 @@ from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.restore.former_safeguards import laxer_settings, refuse_laxer
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
-from quorepo.cluster.backup.restore.own_tier import OwnTier, TierOrder
-from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
+from quorepo.cluster.backup.restore.own_tier import OwnTier, TierSettings
+from quorepo.cluster.backup.restore.restore_plan import RestorePlan, RestoreSource, planned
 from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
 from quorepo.internal.v1.archive_pb2 import Safeguards
@@ -53,16 +53,16 @@ _PACKS_PER_S = 1000
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class RestoreSettings:
     """All arguments of a whole-cluster restore."""
 
-    wanted: Wanted
+    wanted: RestoreSource
     asked: str  # source, moment and timeline as typed: `10m ago` keeps its first meaning
     disk: TargetDisk
     backup_url: str
     backup_key_file: Path | None
     allow_unencrypted: bool
-    tier: TierOrder | None
+    tier: TierSettings | None
     lease_s: float
     limits: StorageLimits
     reserve_bytes: int
@@ -73,18 +73,18 @@ class Order:
     say: Callable[[str], None]
 
 
-def dry_run(order: Order, folder: Path) -> Report:
+def dry_run(settings: RestoreSettings, folder: Path) -> Report:
     """Returns the report of what a restore would bring back, with all refs.
 
     Writes only into the scratch `folder`.
     """
-    with order.disk.locked(create=False):
-        started, run = time.monotonic(), _Run(order, may_write=False)
+    with settings.disk.locked(create=False):
+        started, run = time.monotonic(), _Run(settings, may_write=False)
         with planned(run.wanted, run.attempt.number, folder) as plan:
             planning_s = (time.monotonic() - started) * (2 if run.own_archive.supersedes else 1)
             needed_bytes = run.report(plan)["needed_bytes"]
             if tier := run.tier_of(plan):  # these files only pass through the disk
-                plan.fetch_too(tier.lacking(plan))
+                plan.fetch_from_archive(tier.lacking(plan))
             run.lost = absent_packs(plan, folder)
             report = run.report(plan) | {"dry_run": True, "cluster_id": None, "refs": _refs(plan)}
             report["needed_bytes"] = needed_bytes + sum(
@@ -93,15 +93,17 @@ def dry_run(order: Order, folder: Path) -> Report:
             return report | {"estimated_s": math.ceil(planning_s + fetch_seconds(plan))}
 
 
-def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -> Report:
+def restore(
+    settings: RestoreSettings, consent: Callable[[Report], None], advance: Advance
+) -> Report:
     """Restores a whole cluster from the archive into the data directory.
 
     `consent` gets the plan's report, and raises to refuse it.
     """
-    disk = order.disk
+    disk = settings.disk
     with disk.locked(create=True), contextlib.ExitStack() as stack:
         refuse_failed_disk(disk.data_dir)
-        run = _Run(order, may_write=True)
+        run = _Run(settings, may_write=True)
         stack.callback(disk.drop_unused_scratch)
         if run.attempt.report is None:
             run.attempt.report = run.fill(consent, advance)
@@ -111,10 +113,10 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
         return run.attempt.report
 
 
-def check_restorable(order: Order, report: Report) -> None:
+def check_restorable(settings: RestoreSettings, report: Report) -> None:
     """Raises Rejected if the archive lacks something or is too new, the configuration is laxer
     than the old cluster's or lacks its encryption, or the disk lacks space."""
-    if not report["whole"] and not order.allow_partial:
+    if not report["whole"] and not settings.allow_partial:
         lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
         last = report["last_whole_moment"]
         other = f"--at {last} is the last moment before this damage" if last else _NO_MOMENT
@@ -122,25 +124,26 @@ def check_restorable(order: Order, report: Report) -> None:
             "\n  ".join(["the archive cannot give a whole restore:", *lines]),
             next_step=f"{other}; --allow-partial restores what is available",
         )
-    if report["unread_revocations"] and not order.allow_unread_revocations:
+    if report["unread_revocations"] and not settings.allow_unread_revocations:
         what = "a newer release wrote these later changes, so what they revoked would work again:"
         raise Rejected(
             "\n  ".join([what, *report["unread_revocations"]]),
             next_step="restore with the newer release; or add --allow-unread-revocations, and "
             "repeat the revocations before clients reach the cluster",
         )
-    if not order.allow_laxer_settings:
+    if not settings.allow_laxer_settings:
         refuse_laxer(report["laxer_settings"])
-    is_unencrypted = order.backup_url and not order.backup_key_file
-    if is_unencrypted and order.wanted.archive.sealer.key_id and not order.allow_unencrypted:
+    is_unencrypted = settings.backup_url and not settings.backup_key_file
+    if is_unencrypted and settings.wanted.archive.sealer.key_id and not settings.allow_unencrypted:
         raise Rejected(
             "the archive to restore from is encrypted, and this configuration's backup has no key",
             next_step="set backup.key_file, or else backup.allow_unencrypted = true",
         )
-    if report["needed_bytes"] + order.reserve_bytes > report["free_bytes"]:
+    if report["needed_bytes"] + settings.reserve_bytes > report["free_bytes"]:
         raise Rejected(
             f"the restore needs {report['needed_bytes']:,} bytes beside storage.reserve_bytes "
-            f"({order.reserve_bytes:,}), and {order.disk.data_dir} has {report['free_bytes']:,}",
+            f"({settings.reserve_bytes:,}), and {settings.disk.data_dir} "
+            f"has {report['free_bytes']:,}",
             next_step="free disk space, and run this again",
         )
 
@@ -160,38 +163,50 @@ def _after_superseding() -> Iterator[None]:
 
 
 class _Run:
-    def __init__(self, order: Order, *, may_write: bool) -> None:
-        self._order, wanted, disk = order, order.wanted, order.disk
-        attempt = disk.attempt(order.asked)
+    def __init__(self, settings: RestoreSettings, *, may_write: bool) -> None:
+        self._settings, wanted, disk = settings, settings.wanted, settings.disk
+        attempt = disk.attempt(settings.asked)
         if attempt is None:
             disk.refuse_data(wanted.groups, may_write=may_write)
         clusters = attempt.clusters if attempt else list(filter(None, [disk.cluster_id()]))
         self.own_archive = OwnArchive(
-            wanted.archive, order.backup_url, order.backup_key_file, order.lease_s, clusters
+            wanted.archive,
+            settings.backup_url,
+            settings.backup_key_file,
+            settings.lease_s,
+            clusters,
         )
-        if attempt is None or attempt.asked != order.asked:
+        if attempt is None or attempt.asked != settings.asked:
             number, cluster_id = self.own_archive.next_number, str(uuid.uuid4())
-            attempt = Attempt(order.asked, wanted.moment.time_ms, number, [*clusters, cluster_id])
-        if not order.backup_url:  # nothing is claimed, and the source may have a new timeline
+            attempt = Attempt(
+                settings.asked, wanted.moment.time_ms, number, [*clusters, cluster_id]
+            )
+        if not settings.backup_url:  # nothing is claimed, and the source may have a new timeline
             attempt.number = self.own_archive.next_number
         self.attempt = attempt
-        self._tier = OwnTier(order.tier, wanted.archive, attempt.clusters) if order.tier else None
+        self._tier = (
+            OwnTier(settings.tier, wanted.archive, attempt.clusters) if settings.tier else None
+        )
         self.wanted = dataclasses.replace(
-            wanted, moment=Moment(attempt.at_ms), keeps_stored=bool(order.tier)
+            wanted, moment=Moment(attempt.at_ms), keeps_stored=bool(settings.tier)
         )
         self.lost: dict[bytes, str] = {}
         self._fetched: set[tuple[int, bytes]] = set()
 
     def fill(self, consent: Callable[[Report], None], advance: Advance) -> Report:
-        disk, number, cluster_id = self._order.disk, self.attempt.number, self.attempt.clusters[-1]
+        disk, number, cluster_id = (
+            self._settings.disk,
+            self.attempt.number,
+            self.attempt.clusters[-1],
+        )
         with contextlib.ExitStack() as stack:
             plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
-            check_restorable(self._order, report := self.report(plan))
+            check_restorable(self._settings, report := self.report(plan))
             consent(report)
             disk.save(self.attempt)
             self._fetch(plan, advance)
             failpoint("restore.before_claim")
-            self.own_archive.claim(plan, number, cluster_id, self._order.say)
+            self.own_archive.claim(plan, number, cluster_id, self._settings.say)
             if self.own_archive.supersedes:
                 stack.close()
                 stack.enter_context(_after_superseding())
@@ -203,21 +218,21 @@ class _Run:
             self.own_archive.refuse_later_timeline(number)
             return report
 
-    def tier_of(self, plan: Plan) -> OwnTier | None:
+    def tier_of(self, plan: RestorePlan) -> OwnTier | None:
         """Returns the tier that the restored cluster will use, or None. Raises Rejected."""
         return self._tier if self._tier and self._tier.is_used_by(plan) else None
 
     def _scratch(self, group: int) -> GroupLayout:
-        return GroupLayout(self._order.disk.scratch, group)
+        return GroupLayout(self._settings.disk.scratch, group)
 
-    def _fetch(self, plan: Plan, advance: Advance) -> None:
+    def _fetch(self, plan: RestorePlan, advance: Advance) -> None:
         self.lost = {}
         if tier := self.tier_of(plan):
             folder, copied = (
-                self._order.disk.scratch / "tier",
+                self._settings.disk.scratch / "tier",
                 functools.partial(advance, "storing"),
             )
-            plan.fetch_too(tier.fill(plan, self.own_archive.opened(), folder, copied))
+            plan.fetch_from_archive(tier.fill(plan, self.own_archive.opened(), folder, copied))
         for group, all_sources in plan.sources.items():
             sources = [one for one in all_sources if (group, one.pack.digest) not in self._fetched]
             folder = self._scratch(group).quarantine
@@ -231,16 +246,16 @@ class _Run:
                 done += source.pack.pack_bytes
                 advance("fetching packs", done, total)
                 failpoint("restore.after_pack")
-        check_restorable(self._order, self.report(plan))
+        check_restorable(self._settings, self.report(plan))
 
-    def _install(self, plan: Plan, cluster_id: str) -> None:
-        disk = self._order.disk
-        founding = disk.found(cluster_id)
+    def _install(self, plan: RestorePlan, cluster_id: str) -> None:
+        disk = self._settings.disk
+        founding = disk.bootstrap(cluster_id)
         is_encrypted = bool(self.wanted.archive.sealer.key_id)
         FenceRecord(cluster_id, is_encrypted=is_encrypted).save(disk.data_dir)
         for group, rebuilt in plan.groups.items():
             absent = {*self.lost, *plan.stored[group]}
-            merge_smallest_packs(rebuilt.state, self._scratch(group), self._order.limits, absent)
+            merge_smallest_packs(rebuilt.state, self._scratch(group), self._settings.limits, absent)
         if (tier := self.tier_of(plan)) and tier.tier_id:
             tier.refuse_forgotten()
             plan.enable_tier(tier.tier_id)
@@ -250,8 +265,8 @@ class _Run:
             install_packs(disk.data_dir, rebuilt, fetched, self.lost, plan.stored[group])
             install_state(disk.data_dir, rebuilt)
 
-    def report(self, plan: Plan) -> Report:
-        data_dir, directory = self._order.disk.data_dir, plan.draft.directory
+    def report(self, plan: RestorePlan) -> Report:
+        data_dir, directory = self._settings.disk.data_dir, plan.draft.directory
         is_whole = not plan.missing and not self.lost
         (repositories,) = directory.execute("SELECT count(*) FROM paths").fetchone()
         existing = next(path for path in (data_dir, *data_dir.parents) if path.exists())
@@ -275,7 +290,7 @@ class _Run:
             "restricted": [one._asdict() for one in plan.restricted],
             "lost_rules": plan.lost_rules,
             "unread_revocations": plan.unread,
-            "laxer_settings": laxer_settings(self._order.safeguards, plan.safeguards),
+            "laxer_settings": laxer_settings(self._settings.safeguards, plan.safeguards),
             "purged": plan.purged,
             "mended": [one._asdict() for one in plan.repaired],
             "notes": [*plan.notes, *self._tier_notes(plan)],
@@ -284,7 +299,7 @@ class _Run:
             "free_bytes": shutil.disk_usage(existing).free,
         }
 
-    def _tier_notes(self, plan: Plan) -> list[str]:
+    def _tier_notes(self, plan: RestorePlan) -> list[str]:
         if (tier := self.tier_of(plan)) is None:
             whole = (
                 "the cluster had a tier, and this node has no tier.url: all files go to its disk"
@@ -297,7 +312,7 @@ class _Run:
             "old cluster is forgotten"
         ]
 
-    def _unfetched_bytes(self, plan: Plan) -> int:
+    def _unfetched_bytes(self, plan: RestorePlan) -> int:
         # A stored file may have to pass through this disk.
         stored = (source for group in plan.stored.values() for source in group.values())
         total = max(map(disk_bytes, stored), default=0)
@@ -316,7 +331,7 @@ def _time(time_ms: int | None) -> str | None:
     return None if time_ms is None else time_text(time_ms)
 
 
-def _refs(plan: Plan) -> dict[str, dict[str, str]]:
+def _refs(plan: RestorePlan) -> dict[str, dict[str, str]]:
     paths = plan.draft.directory.execute(
         "SELECT path, repository_id, group_id FROM paths ORDER BY 1"
     )
@@ -330,7 +345,7 @@ def _refs(plan: Plan) -> dict[str, dict[str, str]]:
     }
 
 
-def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
+def absent_packs(plan: RestorePlan, folder: Path) -> dict[bytes, str]:
     """Tries to download the packs that the archive does not list; returns the errors by digest."""
     lost = {}
     for group in plan.draft.storage:
@@ -345,7 +360,7 @@ def absent_packs(plan: Plan, folder: Path) -> dict[bytes, str]:
     return lost
 
 
-def fetch_seconds(plan: Plan) -> float:
+def fetch_seconds(plan: RestorePlan) -> float:
     """Estimates the restore's download time by timing a sample of the needed objects."""
     seconds = 0.0
     for group, sources in plan.sources.items():

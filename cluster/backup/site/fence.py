@@ -39,7 +39,7 @@ def _boot_time_s() -> float:
 class FenceSettings:
     """Configures how a node checks whether another cluster has taken over.
 
-    `ask` is the `Inquiry` that looks in the backup archive. It is None if the node has no archive.
+    `ask` is the `TakeoverCheck` that reads the backup archive; None if the node has no archive.
     """
 
     ask: Callable[[FenceRecord], FenceRecord] | None = None
@@ -89,7 +89,7 @@ class Fence:
         if not self.superseded_by and not condition.awaits_archive:
             condition.lease_problem = self.lease_problem()
 
-    def obstacle(self) -> Unavailable | None:
+    def write_error(self) -> Unavailable | None:
         """Returns the error for writes if this cluster is superseded or its lease has expired;
         otherwise None.
         """
@@ -109,7 +109,7 @@ class Fence:
             if self._clock() >= deadline:
                 return Unavailable("this node is still asking the archive", next_step="try again")
             await asyncio.sleep(_POLL_S)
-        return self.obstacle()
+        return self.write_error()
 
     def _is_starting(self) -> bool:
         if self._ask is None or self.superseded_by or self._confirmed >= self._started:
@@ -132,7 +132,7 @@ class Fence:
                 if not thread.is_alive() and not self.superseded_by:
                     raise RuntimeError("the thread that asks the archive has ended")
                 if self.superseded_by or self._clock() > self._confirmed + 2 * _INTERVAL_S:
-                    await asyncio.to_thread(self.hear, await ask_peers())
+                    await asyncio.to_thread(self.update_from_peers, await ask_peers())
                 await asyncio.sleep(_INTERVAL_S)
         finally:
             stop.set()
@@ -140,10 +140,10 @@ class Fence:
     def _keep_asking(self, stop: threading.Event) -> None:
         interval_s = min(_INTERVAL_S, self._lease_s / 4 or _INTERVAL_S)
         while not stop.is_set() and not self.superseded_by:
-            self.ask()
+            self.check_archive()
             stop.wait(_FIRST_INTERVAL_S if self._is_starting() else interval_s)
 
-    def ask(self) -> None:
+    def check_archive(self) -> None:
         """Checks the archive once for a takeover by another cluster. Blocks."""
         assert self._ask is not None
         asked = self._clock()
@@ -159,7 +159,7 @@ class Fence:
         self._learn(found)
         self._confirmed, self._failure = asked, ""
 
-    def hear(self, peers: Sequence[core_pb2.CoreStatus]) -> None:
+    def update_from_peers(self, peers: Sequence[core_pb2.CoreStatus]) -> None:
         """Fences this node if a peer reports that the cluster was superseded. Blocks."""
         own = self._fence_record
         reported = (

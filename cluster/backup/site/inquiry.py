@@ -45,7 +45,7 @@ def renewed_fence_record(archive: Archive, known: FenceRecord) -> FenceRecord:
 
 
 @dataclasses.dataclass(slots=True)
-class Inquiry:
+class TakeoverCheck:
     """Checks in the backup archive whether another cluster has taken over from this one.
 
     A node calls it repeatedly. It blocks, with short timeouts.

@@ -20,7 +20,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import needed_files
-from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, receipt_times, time_text
+from quorepo.cluster.backup.archive.replay import RebuiltState, rebuild, receipt_times, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.backup.site.dropping import applied_in_archive
 from quorepo.cluster.packs.gate import inline_packs_of
@@ -67,7 +67,7 @@ class ScratchState:
 class LongestLog(ScratchState):
     """Builds a group's newest possible state from a surviving node's log and the archived log.
 
-    Call `join` first. Call `gather_packs` after the last change to the state.
+    Call `build` first. Call `gather_packs` after the last change to the state.
     """
 
     def __init__(self, path: Path, tail: Sequence[Entry], log: ArchivedLog | None) -> None:
@@ -75,7 +75,7 @@ class LongestLog(ScratchState):
         survivor's log entries after that state."""
         super().__init__(path)
         self._tail, self._log = tail, log
-        self.failing: FailingEntry | None = None  # `join` has stopped before this entry
+        self.failing: FailingEntry | None = None  # `build` has stopped before this entry
         self._times = {one.index: one.time_ms for one in tail}
         self._terms = {one.index: one.term for one in tail}
         self._terms[self.position.applied_index] = self.position.applied_term
@@ -91,7 +91,7 @@ class LongestLog(ScratchState):
         self._stack.close()
         super().close()
 
-    def join(self) -> LogExtension:
+    def build(self) -> LogExtension:
         """Applies the archived log to a copy of a surviving node's state, and then that node's own
         remaining entries, stopping before one of those that fails (kept in `failing`).
 
@@ -172,7 +172,7 @@ class LongestLog(ScratchState):
         return True
 
     @functools.cached_property
-    def _rebuilt(self) -> Rebuilt | None:
+    def _rebuilt(self) -> RebuiltState | None:
         assert self._log is not None
         try:
             rebuilt = rebuild(self._log, self.path.with_name("base"))
@@ -217,7 +217,7 @@ class LongestLog(ScratchState):
     def _fetch(self, catalog: Catalog, have: set[bytes], folder: Path) -> bool:
         """Fetches the packs that `have` lacks, and adds them to it. Returns whether all came."""
         assert self._log is not None
-        view = Rebuilt(self._log, self.path, self.state, catalog)
+        view = RebuiltState(self._log, self.path, self.state, catalog)
         fetched = list(fetch_packs(self._log, plan_packs(view, is_held=have.__contains__), folder))
         have.update(one.source.pack.digest for one in fetched if not one.fault)
         return not any(one.fault for one in fetched)

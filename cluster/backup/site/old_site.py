@@ -35,7 +35,7 @@ class OldSite:
             self._members[survivor.node] = survivor.peer_address
         self._answers: dict[str, core_pb2.CoreStatus] = {}
 
-    def ask(self) -> None:
+    def poll(self) -> None:
         """Fetches the status of each member of the old cluster."""
         asyncio.run(self._ask_all())
 
@@ -108,7 +108,7 @@ class OldSite:
             time.sleep(_POLL_S)
 
     def _waits_for(self, logs: Mapping[int, ArchivedLog]) -> str:
-        self.ask()
+        self.poll()
         writing = [name for name, one in self._answers.items() if not one.condition.superseded_by]
         if names := sorted(writing + self.silent):
             return f"{', '.join(names)} to refuse writes"

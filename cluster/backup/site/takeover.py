@@ -194,7 +194,7 @@ class Takeover:
         if not self._settings.allow_laxer_settings:
             refuse_laxer(report["laxer_settings"])
 
-    def furthest(self, report: Report) -> Survivor:
+    def most_advanced(self, report: Report) -> Survivor:
         """Returns the surviving node with the longest Raft log, among those that have not diverged
         from this node's according to the dry run's `report`.
 
@@ -305,7 +305,7 @@ class Takeover:
 
         extensions = []
         for group, log in logs.items():
-            extension = log.join()
+            extension = log.build()
             if log.failing and not self._settings.drops_failing:
                 raise log.failing
             if log.failing and group in self.logs:  # even if its log is not used

@@ -56,7 +56,7 @@ def changes_of(
     return sorted(map(PastChange._make, rows))
 
 
-def cut_times(directory: Connection) -> list[int]:
+def trimmed_until_ms(directory: Connection) -> list[int]:
     """Returns a one-element list with the log time up to which the history of access changes was
     trimmed; 0 if it is complete.
     """

@@ -20,7 +20,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_page, check_ro
 from quorepo.cluster.state.rows import TransactionRow
 
 _INDEX_MAX = 2**48
-_ROWS_AT_ONCE = 500
+_BATCH_ROWS = 500
 # A path with more is read by the scan of the whole history, whose pages are bounded too.
 _REPOSITORIES_MAX, _ACCESS_ROWS_MAX = 5000, 50_000
 _IN_RANGE = "{0} >= {1}CAST(?1 AS TEXT) AND {0} < {1}CAST(?2 AS TEXT)"
@@ -96,7 +96,7 @@ def history_from(
     if selection is not None:
         yield from (rows(at, 1) for at, _ in itertools.groupby(selection(index)) if at >= index)
         return
-    while found := rows(index, _ROWS_AT_ONCE):
+    while found := rows(index, _BATCH_ROWS):
         for _, entry in itertools.groupby(found, lambda row: row["log_index"]):
             yield list(entry)
         index = found[-1]["log_index"] + 1

@@ -112,7 +112,7 @@ def _in_ranges(
     return rows
 
 
-def undeletable(
+def restorable_page(
     connection: Connection, selection: Selection, after: str
 ) -> tuple[list[RepositoryRow], str]:
     """Returns the next page of deleted repositories that can still be restored, by id, and the next

@@ -38,7 +38,7 @@ class ChangeRow(NamedTuple):
     ended_ms: int
 
     @property
-    def comes(self) -> bool:
+    def adds_replica(self) -> bool:
         """Whether this change adds a replica."""
         return self.kind in (log_pb2.MEMBERSHIP_KIND_ADD, log_pb2.MEMBERSHIP_KIND_REPLACE)
 

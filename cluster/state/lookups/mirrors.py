@@ -147,13 +147,13 @@ def scopes(connection: Connection) -> list[str]:
     return [scope for (scope,) in connection.execute(query, (MIRROR,))]
 
 
-def asked_after(connection: Connection, index: int) -> list[str]:
+def requested_after(connection: Connection, index: int) -> list[str]:
     """Returns the scopes of the mirrors for which a run was requested after a log index."""
     query = f"SELECT scope FROM policies {ASKED_MIRRORS} AND CAST(record AS INT) > ?"
     return [scope for (scope,) in connection.execute(query, (index,))]
 
 
-def troubled(connection: Connection) -> list[tuple[str, str]]:
+def mirrors_with_problems(connection: Connection) -> list[tuple[str, str]]:
     """Returns scope and name of the mirrors whose state has an error, a warning or skipped refs."""
     query = f"SELECT scope, name FROM policies {TROUBLED_MIRRORS} ORDER BY scope"
     return connection.execute(query).fetchall()

@@ -13,7 +13,7 @@ from typing import Any
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows, check_span
 
-_OIDS_AT_ONCE = 10_000  # variables of one statement
+_BATCH_OIDS = 10_000  # variables of one statement
 
 
 def log_time_ms(connection: Connection) -> int:
@@ -78,8 +78,8 @@ def tips_since_prune(
         (repository_id,),
     ).fetchone() or (0,)
     found: set[bytes] = set()
-    for start in range(0, len(oids), _OIDS_AT_ONCE):
-        some = oids[start : start + _OIDS_AT_ONCE]
+    for start in range(0, len(oids), _BATCH_OIDS):
+        some = oids[start : start + _BATCH_OIDS]
         rows = connection.execute(
             "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"  # noqa: S608
             f" AND old_oid IN ({', '.join('?' * len(some))})",

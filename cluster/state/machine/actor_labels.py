@@ -53,12 +53,12 @@ def token_at(connection: Connection, log_index: int, request_id: bytes = b"") ->
     return "" if row is None else bytes(row[0]).hex()
 
 
-def cut_labels(context: Context, _before_ms: int, rows_max: int) -> int:
+def trim_labels(context: Context, _before_ms: int, rows_max: int) -> int:
     """Deletes the actor labels of entries trimmed from the history, and returns their number."""
     return _cut(context, ACTOR_LABEL, rows_max)
 
 
-def cut_tokens(context: Context, _before_ms: int, rows_max: int) -> int:
+def trim_tokens(context: Context, _before_ms: int, rows_max: int) -> int:
     """Deletes the token ids of entries trimmed from the history, and returns their number."""
     return _cut(context, ACTOR_TOKEN, rows_max)
 

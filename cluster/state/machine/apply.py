@@ -154,7 +154,7 @@ def apply_entries(connection: sqlite3.Connection, entries: Iterable[Entry]) -> l
             continue
         position, applied = _advance(connection, batch, position, entry)
         effects.append(applied)
-    batch.settle()
+    batch.flush()
     _save_position(connection, position)
     return effects
 
@@ -201,7 +201,7 @@ def _advance(
             applied = _apply_command(connection, batch, position, command)
     elif entry.kind == "configuration":
         _check_configuration(entry)
-        batch.settle()
+        batch.flush()
         membership.keep_configuration(
             Context(
                 connection=connection,
@@ -221,7 +221,7 @@ def _advance(
 
     # A shared entry has one request for each member. Any other entry counts as one, even a no-op.
     request_count = 1 if applied.result is None else len(applied.result.shared_entry.results) or 1
-    batch.forget(
+    batch.delete_old_results(
         before_ms=position.log_time_ms - REQUEST_WINDOW_MS,
         count_max=request_count * _FORGOTTEN_PER_REQUEST_MAX,
     )
@@ -337,7 +337,7 @@ def _apply_once(
         # The answer must stay for as long as `_outside_window` would let a retry through.
         window_start_ms = max(position.log_time_ms, command.first_seen_ms)
         kept = applied.result.SerializeToString(deterministic=True)
-        batch.keep(command.request_id, scope, position.applied_index, window_start_ms, kept)
+        batch.store_result(command.request_id, scope, position.applied_index, window_start_ms, kept)
     return applied
 
 

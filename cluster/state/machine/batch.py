@@ -3,7 +3,7 @@ writes to its end.
 
 A transaction of refs costs a statement less for every row that the previous transaction left here.
 The state after a batch is the same as if every entry had been a batch of its own; only the number
-of statements differs. All other commands read and write the database as it is: `settle` comes
+of statements differs. All other commands read and write the database as it is: `flush` comes
 before them, and nothing is deferred until they are done.
 
 Pure, see apply.py.
@@ -56,11 +56,11 @@ class Batch:
         """Turns the buffering of row writes on or off, after writing the buffered rows to
         SQLite.
         """
-        self.settle()
+        self.flush()
         self._repositories.clear()
         self._deferring = on
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Writes all buffered rows."""
         for table, rows in self._rows.items():
             if rows:
@@ -108,7 +108,7 @@ class Batch:
         ).fetchone()
         return None if row is None else row[0]
 
-    def keep(
+    def store_result(
         self, request_id: bytes, scope: str, log_index: int, age_ms: int, result: bytes
     ) -> None:
         """Stores a request's result, so that a retry gets the same one."""
@@ -118,11 +118,11 @@ class Batch:
         if self._oldest_ms is None or age_ms < self._oldest_ms:
             self._oldest_ms = age_ms
 
-    def forget(self, before_ms: int, count_max: int) -> None:
+    def delete_old_results(self, before_ms: int, count_max: int) -> None:
         """Deletes up to `count_max` stored results from before `before_ms`, oldest first."""
         if self._oldest_ms is None or self._oldest_ms >= before_ms:
             return
-        self.settle()
+        self.flush()
         old = self._connection.execute(
             "SELECT request_id, scope FROM requests WHERE age_ms < ?"
             " ORDER BY age_ms, request_id, scope LIMIT ?",

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from quorepo.cluster.state.machine.schema.row_checks import check_span
 from quorepo.internal.v1 import log_pb2
 
-_REFS_AT_ONCE = 10_000
+_BATCH_REFS = 10_000
 _WILDCARD = re.compile(rb"[*?\[]")
 
 
@@ -50,7 +50,7 @@ def _between(
     while rows := connection.execute(
         "SELECT name, oid FROM refs WHERE repository_id = ? AND name >= ? AND name < ?"
         " ORDER BY name LIMIT ?",
-        (repository_id, first, end, _REFS_AT_ONCE),
+        (repository_id, first, end, _BATCH_REFS),
     ).fetchall():
         yield from rows
         first = rows[-1][0] + b"\0"

@@ -25,7 +25,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_rows, copying_
 from quorepo.cluster.state.machine.schema.special_values import INHERITED_COUNTER
 from quorepo.internal.v1 import log_pb2
 
-_REFS_AT_ONCE = 10_000
+_BATCH_REFS = 10_000
 
 
 def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
@@ -145,15 +145,15 @@ def _copy_packs(connection: sqlite3.Connection, source_id: str, fork_id: str) ->
 
 def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> None:
     """Copies the refs to a fork, in pages: SQLite buffers all rows of a copy within one table."""
-    copied = _REFS_AT_ONCE
+    copied = _BATCH_REFS
     with copying_refs(connection, source_id, fork_id):
-        while copied == _REFS_AT_ONCE:
+        while copied == _BATCH_REFS:
             copied = connection.execute(
                 "INSERT INTO refs (repository_id, name, oid) SELECT ?1, name, oid FROM refs"
                 " WHERE repository_id = ?2"
                 " AND name > coalesce((SELECT max(name) FROM refs WHERE repository_id = ?1), x'')"
                 " ORDER BY name LIMIT ?3",
-                (fork_id, source_id, _REFS_AT_ONCE),
+                (fork_id, source_id, _BATCH_REFS),
             ).rowcount
 
 

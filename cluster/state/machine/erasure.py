@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any
 
 from quorepo.cluster.state.machine import expiries, landing, lfs, locks, repositories
-from quorepo.cluster.state.machine.actor_labels import cut_labels, cut_tokens
+from quorepo.cluster.state.machine.actor_labels import trim_labels, trim_tokens
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.history_details import delete_rule_versions
@@ -138,13 +138,13 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
     files_ms = min(before_ms, retention_horizon_ms(connection, now_ms, files_kept_ms))
     rows = 0
     for cut, horizon_ms in (
-        (_cut_access, before_ms),
-        (_cut_path_changes, before_ms),
-        (_cut_transactions, before_ms),
-        (cut_labels, before_ms),
-        (cut_tokens, before_ms),
-        (_cut_removed_packs, files_ms),
-        (lfs.cut_removed_files, files_ms),
+        (_trim_access, before_ms),
+        (_trim_path_changes, before_ms),
+        (_trim_transactions, before_ms),
+        (trim_labels, before_ms),
+        (trim_tokens, before_ms),
+        (_trim_removed_packs, files_ms),
+        (lfs.trim_removed_files, files_ms),
         (_empty_tombstones, files_ms),
     ):
         if rows < _ROWS_MAX:
@@ -153,15 +153,15 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
     return Applied(log_pb2.Result(cut=result))
 
 
-def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
+def _trim_access(context: Context, before_ms: int, rows_max: int) -> int:
     rows = _delete_oldest(context, "access_history", "request_id", before_ms, rows_max)
     for index, time_ms, request_id in rows:
-        _note_cut(context, index, time_ms, request_id)
+        _note_trimmed(context, index, time_ms, request_id)
     delete_rule_versions(context, (index for index, _, _ in rows))
     return len(rows)
 
 
-def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
+def _trim_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes old history of path changes. Former paths stay, because clones use them for years."""
     if not has_format(context.connection, PATH_FORMAT):
         return 0
@@ -189,7 +189,7 @@ def _delete_oldest(
     return rows
 
 
-def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
+def _trim_transactions(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes old transactions. All those of one log entry go together, because `history_cut` and
     the cursors of event streams give positions as log indexes."""
     execute, rows, last_index = context.connection.execute, 0, 0
@@ -213,11 +213,11 @@ def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
             " ON CONFLICT DO UPDATE SET counter = ?2, time_ms = ?3, to_empty = ?5",
             (repository_id, counter, time_ms, actor, kind == "delete"),
         )
-        _note_cut(context, index, time_ms, request_id)
+        _note_trimmed(context, index, time_ms, request_id)
     return rows
 
 
-def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
+def _note_trimmed(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
     """Records that the history is deleted up to this entry, and forgets that request's result."""
     execute = context.connection.execute
 
@@ -229,7 +229,7 @@ def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> 
     execute("DELETE FROM requests WHERE request_id = ? AND log_index = ?", (request_id, index))
 
 
-def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
+def _trim_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes old rows of `removed_packs`. Erased rows stay as long as others, because a row tells
     a node that was down to retire its pack."""
     return context.connection.execute(

@@ -61,7 +61,7 @@ def set_living(context: Context, repository_id: str, *, is_living: bool) -> None
         execute(query, (int(is_living), repository_id))
 
 
-def drop_passed(context: Context) -> None:
+def drop_expired(context: Context) -> None:
     """Removes all expiries that have passed when a timeline starts, so that restored repositories
     are not deleted at once.
     """

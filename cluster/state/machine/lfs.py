@@ -20,7 +20,7 @@ from quorepo.internal.v1 import log_pb2
 
 _OID_BYTES = 32
 _REPOSITORY_BYTES_MAX = 1 << 62  # SQLite's integers end at twice this
-_ROWS_AT_ONCE = 10_000
+_BATCH_ROWS = 10_000
 
 
 def add_files(context: Context, command: log_pb2.AddLfsFiles) -> Applied:
@@ -70,7 +70,7 @@ def drop_files(context: Context, repository_id: str, oids: Iterable[bytes]) -> t
     return len(rows), size
 
 
-def drop_some(context: Context, repository_id: str, rows_max: int = _ROWS_AT_ONCE) -> int:
+def drop_some(context: Context, repository_id: str, rows_max: int = _BATCH_ROWS) -> int:
     """Removes up to `rows_max` LFS files of a permanently deleted repository; returns how many."""
     page = lfs_files_page(context.connection, repository_id, limit=rows_max)
     return drop_files(context, repository_id, [row.oid for row in page])[0]
@@ -79,14 +79,14 @@ def drop_some(context: Context, repository_id: str, rows_max: int = _ROWS_AT_ONC
 def drop_part(context: Context, repository_id: str, files_max: int) -> int:
     """Removes up to `files_max` LFS files as one step of a purge; returns how many.
 
-    Unlike `drop_some`, it counts one change for each `_ROWS_AT_ONCE` files, however many calls
+    Unlike `drop_some`, it counts one change for each `_BATCH_ROWS` files, however many calls
     remove them. So a purge leaves the same totals in one log entry as in several.
     """
     totals = lfs_totals(context.connection, repository_id)
     dropped = drop_some(context, repository_id, files_max)
     if dropped:
         before, after = totals.files, totals.files - dropped
-        changes = len(range(0, before, _ROWS_AT_ONCE)) - len(range(0, after, _ROWS_AT_ONCE))
+        changes = len(range(0, before, _BATCH_ROWS)) - len(range(0, after, _BATCH_ROWS))
         context.connection.execute(
             "UPDATE lfs_totals SET counter = ? WHERE repository_id = ?",
             (totals.counter + changes, repository_id),
@@ -103,13 +103,13 @@ def copy_files(context: Context, source_id: str, fork_id: str) -> None:
     if totals.files:
         check_rows(context.connection, "lfs_files", source_id)
 
-    for _ in range(0, totals.files, _ROWS_AT_ONCE):
+    for _ in range(0, totals.files, _BATCH_ROWS):
         context.connection.execute(
             "INSERT INTO lfs_files SELECT ?1, oid, size, arrived_ms FROM lfs_files"
             " WHERE repository_id = ?2"
             " AND oid > coalesce((SELECT max(oid) FROM lfs_files WHERE repository_id = ?1), x'')"
             " ORDER BY oid LIMIT ?3",
-            (fork_id, source_id, _ROWS_AT_ONCE),
+            (fork_id, source_id, _BATCH_ROWS),
         )
     if totals.files:
         context.connection.execute(
@@ -118,7 +118,7 @@ def copy_files(context: Context, source_id: str, fork_id: str) -> None:
         )
 
 
-def cut_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
+def trim_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes the records of removed LFS files whose retention has expired; returns how many."""
     if not has_format(context.connection, LFS_FORMAT):
         return 0

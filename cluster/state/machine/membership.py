@@ -18,9 +18,9 @@ RUNNING, CANCELLING, DONE, CANCELLED = 1, 2, 3, 4
 # Ended changes, and configurations, that are remembered. Replicated: not to be configured.
 HISTORY_ROWS_MAX = 1000
 
-_COMES = (log_pb2.MEMBERSHIP_KIND_ADD, log_pb2.MEMBERSHIP_KIND_REPLACE)
+_ADDING_KINDS = (log_pb2.MEMBERSHIP_KIND_ADD, log_pb2.MEMBERSHIP_KIND_REPLACE)
 _KINDS = (
-    *_COMES,
+    *_ADDING_KINDS,
     log_pb2.MEMBERSHIP_KIND_PROMOTE,
     log_pb2.MEMBERSHIP_KIND_DEMOTE,
     log_pb2.MEMBERSHIP_KIND_REMOVE,
@@ -31,11 +31,11 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
     """Records a change of the members, unless another change is under way."""
     if command.kind not in _KINDS or not command.node or not command.replica_id:
         return _invalid("a change of the members needs a kind, a node and a replica id")
-    if command.kind in _COMES and not command.peer_address:
+    if command.kind in _ADDING_KINDS and not command.peer_address:
         return _invalid(f"node {command.node!a} needs a peer address")
 
     reached = level_reached(context)
-    if command.kind in _COMES and (command.level or 1) < reached:
+    if command.kind in _ADDING_KINDS and (command.level or 1) < reached:
         return Applied(
             rejection(
                 log_pb2.REJECTION_REASON_LEVEL,
@@ -117,7 +117,7 @@ def end_change(context: Context, command: log_pb2.EndMembershipChange) -> Applie
         return _result(command.change_id)
 
     # A change goes from RUNNING to DONE, or from RUNNING through CANCELLING to CANCELLED.
-    if wanted == CANCELLING and kind not in _COMES:
+    if wanted == CANCELLING and kind not in _ADDING_KINDS:
         return _invalid("only a node that comes can be taken back")
     required = CANCELLING if wanted == CANCELLED else RUNNING
     if state != required:

@@ -38,5 +38,5 @@ def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
         "INSERT INTO incarnations SELECT repository_id, incarnation, counter FROM repositories"
     )
     connection.execute("UPDATE repositories SET incarnation = ?", (command.number,))
-    expiries.drop_passed(context)
+    expiries.drop_expired(context)
     return Applied(log_pb2.Result(done=log_pb2.Done()))

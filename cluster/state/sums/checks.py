@@ -31,10 +31,10 @@ from quorepo.storage.errors import DamagedState
 # ruff: noqa: S608 - only names from the schema are put into the queries
 
 _PIECE_BYTES = 128 * 1024  # of encoded rows
-_ROWS_AT_ONCE = 100
+_BATCH_ROWS = 100
 
 
-class Piece(NamedTuple):
+class VerifiedSpan(NamedTuple):
     """A run of consecutive key ranges whose checksums were verified."""
 
     start: Key
@@ -42,7 +42,9 @@ class Piece(NamedTuple):
     is_complete: bool  # it reaches the last key that was asked for
 
 
-def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, last: Key) -> Piece:
+def check_piece(
+    connection: sqlite3.Connection, table: SummedTable, first: Key, last: Key
+) -> VerifiedSpan:
     """Verifies the checksums of a limited amount of a table's rows, from the key `first` at most to
     the key prefix `last`, and returns how far it got.
 
@@ -69,12 +71,12 @@ def check_piece(connection: sqlite3.Connection, table: SummedTable, first: Key, 
         raise DamagedState(f"table {table.name} has lost its sums")
     if not _rows_match(connection, table, boundaries, stop, expected):
         raise DamagedState(f"rows of table {table.name} do not match their checksum")
-    return Piece(start, stop, is_complete)
+    return VerifiedSpan(start, stop, is_complete)
 
 
 def check_table(
     connection: sqlite3.Connection, table: SummedTable, first: Key = (), last: Key = ()
-) -> Piece:
+) -> VerifiedSpan:
     """Verifies the checksums of a table's rows from the key `first` up to the key prefix `last`; by
     default, of all rows.
 
@@ -195,7 +197,7 @@ def _rows_match(
     rows_by_offset: dict[int, Row] = {}
     last_row: Row | None = None
     with contextlib.closing(read_rows(connection, table, boundaries[0][0], stop)) as rows:
-        while found.row_bytes <= expected.row_bytes and (page := rows.fetchmany(_ROWS_AT_ONCE)):
+        while found.row_bytes <= expected.row_bytes and (page := rows.fetchmany(_BATCH_ROWS)):
             encoded = list(map(encode_row, page))
             offsets = itertools.accumulate(map(len, encoded), initial=found.row_bytes)
             rows_by_offset.update(zip(offsets, page, strict=False))

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.machine.schema.row_checks import CheckingConnection, Key
-from quorepo.cluster.state.sums.checks import Piece, check_table
+from quorepo.cluster.state.sums.checks import VerifiedSpan, check_table
 from quorepo.cluster.state.sums.head import Trust, read_head, schema_crc
 from quorepo.cluster.state.sums.tables import SummedTable, summed_tables
 from quorepo.storage.errors import DamagedState
@@ -86,7 +86,7 @@ class StateConnection(CheckingConnection):
         self.state_dir: Path | None = None  # where damage is reported; None for a copy
         self.writer: Writer | None = None
         self.is_checking = True
-        self._trusted: dict[str, list[Piece]] = {}  # by table, sorted
+        self._trusted: dict[str, list[VerifiedSpan]] = {}  # by table, sorted
         self._trusted_spans: set[tuple[str, Key, Key]] = set()  # a shortcut for repeated lookups
         self._trusted_until = 0.0
 
@@ -134,7 +134,7 @@ class StateConnection(CheckingConnection):
 
         bisect.insort(pieces, self._check(table, first, last), key=_START)
 
-    def _check(self, table: SummedTable, first: Key, last: Key) -> Piece:
+    def _check(self, table: SummedTable, first: Key, last: Key) -> VerifiedSpan:
         if self.writer is not None:
             self.writer.save()
 
@@ -147,7 +147,7 @@ class StateConnection(CheckingConnection):
         except (DamagedState, sqlite3.OperationalError) as error:
             # Most states have sums, so this is asked only after a failure.
             if not self._has_sums_of(table.name):
-                return Piece(table.lowest_key, None, is_complete=True)
+                return VerifiedSpan(table.lowest_key, None, is_complete=True)
             if isinstance(error, DamagedState):
                 self.report_damage()
             raise

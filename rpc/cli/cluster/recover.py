@@ -119,7 +119,7 @@ def recover(
         takeover = Takeover(own, settings, survivors[1:])
         preview = takeover.preview({}, scratch)
 
-        best, shown = takeover.furthest(preview), preview
+        best, shown = takeover.most_advanced(preview), preview
         if best is not own:
             rival = Takeover(best, settings, [one for one in survivors if one is not best])
             with scratch_folder(scratch or own.data_dir) as folder:
@@ -205,7 +205,7 @@ def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
     from quorepo.rpc.config.node_config import load_peer_credentials
 
     old = OldSite(survivor, load_peer_credentials(node))
-    old.ask()
+    old.poll()
     if old.leaders and survivor.refused:
         raise Failure(
             f"the cluster still works, led by {', '.join(old.leaders)}, and has refused this disk",

@@ -15,7 +15,7 @@ from sqlite3 import Connection
 from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.replay import Moment, Rebuilt, rebuild, time_text
+from quorepo.cluster.backup.archive.replay import Moment, RebuiltState, rebuild, time_text
 from quorepo.cluster.backup.archive.timelines import groups_of
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.effects import object_format_of
@@ -36,8 +36,8 @@ class ArchivedRepository:
 
     path: str
     row: Repository
-    group: Rebuilt
-    directory: Rebuilt
+    group: RebuiltState
+    directory: RebuiltState
 
     @property
     def object_format(self) -> ObjectFormat:
@@ -106,14 +106,14 @@ class ArchivedState:
     moment: Moment
     scratch: Path
     stack: ExitStack
-    _groups: dict[int, Rebuilt] = dataclasses.field(default_factory=dict, init=False)
+    _groups: dict[int, RebuiltState] = dataclasses.field(default_factory=dict, init=False)
 
     def at(self, moment: Moment, timeline: int = 0) -> ArchivedState:
         """Returns the state of the same archive at another moment."""
         other = dataclasses.replace(self, moment=moment, timeline=timeline or self.timeline)
         return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
 
-    def group(self, number: int) -> Rebuilt:
+    def group(self, number: int) -> RebuiltState:
         """Returns a Raft group's state, even if the archive lacks some of its log entries."""
         if number not in self._groups:
             log = ArchivedLog(self.archive, self.timeline, number)
@@ -121,11 +121,11 @@ class ArchivedState:
             self._groups[number] = self.stack.enter_context(closing(rebuilt))
         return self._groups[number]
 
-    def all_groups(self) -> list[Rebuilt]:
+    def all_groups(self) -> list[RebuiltState]:
         """Returns every Raft group's archived state, even if the archive lacks some log entries."""
         return [self.group(number) for number in groups_of(self.archive, self.timeline)]
 
-    def complete_group(self, number: int) -> Rebuilt:
+    def complete_group(self, number: int) -> RebuiltState:
         """Returns a Raft group's archived state, but only if the archive lacks none of its log.
 
         Raises ArchiveDamaged if it lacks entries before the moment.

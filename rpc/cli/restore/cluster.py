@@ -14,11 +14,11 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.restore import whole_restore
-from quorepo.cluster.backup.restore.own_tier import TierOrder
-from quorepo.cluster.backup.restore.restore_plan import Wanted
+from quorepo.cluster.backup.restore.own_tier import TierSettings
+from quorepo.cluster.backup.restore.restore_plan import RestoreSource
 from quorepo.cluster.backup.restore.revocations import Narrowing
 from quorepo.cluster.backup.restore.target_disk import TargetDisk
-from quorepo.cluster.backup.restore.whole_restore import Order, Report
+from quorepo.cluster.backup.restore.whole_restore import Report, RestoreSettings
 from quorepo.cluster.groups import GROUPS
 from quorepo.cluster.members.enrolment import enrol_founder
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, is_temporary_error
@@ -135,7 +135,9 @@ def _as_failure() -> Iterator[None]:
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 
-def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = False) -> Order:
+def _order(
+    options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = False
+) -> RestoreSettings:
     backup, tier, source = node.backup, node.tier, options.source
     location = StoreUrl.parse(source.url).location
     has_its_key = not backup.url or StoreUrl.parse(backup.url).location == location
@@ -143,14 +145,16 @@ def _order(options: RestoreOptions, node: NodeConfig, *, is_rehearsal: bool = Fa
     archive = Archive.open(source.url, key_file)
     narrowing = Narrowing(narrowed_issuer, narrowed_callback)
     address = node.advertise.peer_address
-    return Order(
-        wanted=Wanted(archive, tuple(GROUPS), narrowing, _moment(options.at), options.timeline),
+    return RestoreSettings(
+        wanted=RestoreSource(
+            archive, tuple(GROUPS), narrowing, _moment(options.at), options.timeline
+        ),
         asked=f"{location} at {raw_time_option()} in {options.timeline}",
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
         allow_unencrypted=backup.allow_unencrypted or is_rehearsal,
-        tier=TierOrder(tier.url, tier.key_file, is_rehearsal) if tier.url else None,
+        tier=TierSettings(tier.url, tier.key_file, is_rehearsal) if tier.url else None,
         lease_s=backup.lease_s,
         say=note,
         limits=node.limits,
@@ -175,7 +179,7 @@ def _moment(at: datetime.datetime | Revision | None) -> Moment:
     return Moment.at(at)
 
 
-def _restore(order: Order, consent: Callable[[Report], None]) -> Report:
+def _restore(order: RestoreSettings, consent: Callable[[Report], None]) -> Report:
     with contextlib.ExitStack() as stack:
         # The bar begins after the question.
         bar = functools.cache(lambda: stack.enter_context(progress("restore", in_bytes=True)))

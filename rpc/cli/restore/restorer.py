@@ -22,7 +22,12 @@ from quorepo.cluster.backup.archive.derived_piece import link_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_packs, fetched_paths
+from quorepo.cluster.backup.archive.unpacking import (
+    FetchResult,
+    batches_of,
+    fetch_packs,
+    fetched_paths,
+)
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_access import restrict
@@ -238,7 +243,7 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
     return opened(list(sizes))
 
 
-def _damage(former: ArchivedRepository, lost: Sequence[Fetched]) -> ArchiveDamaged:
+def _damage(former: ArchivedRepository, lost: Sequence[FetchResult]) -> ArchiveDamaged:
     faults = list(dict.fromkeys(one.fault for one in lost))
     more = f"; and {len(faults) - _NAMED_MAX} more" if len(faults) > _NAMED_MAX else ""
     since_ms = min(_added_ms(former, one.source.pack.digest) for one in lost)

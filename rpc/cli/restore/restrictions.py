@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from sqlite3 import Connection
 
 from quorepo import errors
-from quorepo.cluster.backup.archive.replay import LATEST, Rebuilt
+from quorepo.cluster.backup.archive.replay import LATEST, RebuiltState
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.restore.archived_access import (
     folders_above,
@@ -57,7 +57,7 @@ class Restrictions:
     latest: ArchivedState | None  # None: that is the restored state
     catch_up: Callable[[], None]  # brings the archive up to date
     _timelines: list[int] = dataclasses.field(default_factory=list)
-    _ends: dict[tuple[int, int], Rebuilt | str] = dataclasses.field(default_factory=dict)
+    _ends: dict[tuple[int, int], RebuiltState | str] = dataclasses.field(default_factory=dict)
 
     def add_to(self, plan: Plan) -> None:
         """Adds to one repository's restore plan the grants that limit access to the restored copy,

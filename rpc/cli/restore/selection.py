@@ -17,7 +17,7 @@ from quorepo.cluster.backup.archive.archived_log import Hole
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
     Moment,
-    Rebuilt,
+    RebuiltState,
     apply_members,
     refuse_too_old,
     time_text,
@@ -165,7 +165,7 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
     )
 
 
-def _timeline_of(group: Rebuilt, index: int) -> int:
+def _timeline_of(group: RebuiltState, index: int) -> int:
     """The timeline whose log has the entry; a state also has the history of earlier timelines."""
     if not has_format(group.state, RECOVERY_FORMAT):
         return FIRST_TIMELINE
@@ -209,7 +209,7 @@ def _named(archived: ArchivedState, row: Repository) -> tuple[str, int]:
     return found or ("", 0)
 
 
-def _holders(latest: ArchivedState, path: str) -> list[tuple[Rebuilt, Repository]]:
+def _holders(latest: ArchivedState, path: str) -> list[tuple[RebuiltState, Repository]]:
     """Returns the repositories last at this path, or else those renamed from it; oldest first."""
     groups = latest.all_groups()
     query = (
@@ -222,7 +222,7 @@ def _holders(latest: ArchivedState, path: str) -> list[tuple[Rebuilt, Repository
     return sorted(found, key=lambda holder: holder[1].created_ms)
 
 
-def _renamed_from(directory: Rebuilt, path: str) -> Iterator[str]:
+def _renamed_from(directory: RebuiltState, path: str) -> Iterator[str]:
     """Yields the ids of repositories renamed from `path`.
 
     Reads the whole log, because a state keeps no old names.

@@ -6,7 +6,7 @@ the least access that the later changes allow. It ignores groups that the user h
 
 from __future__ import annotations
 
-from quorepo.cluster.state.lookups.access_changes import PastChange, changes_of, cut_times
+from quorepo.cluster.state.lookups.access_changes import PastChange, changes_of, trimmed_until_ms
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.reads.directory import Directory
@@ -42,7 +42,7 @@ def granted_since_ms(directory: Directory, account: str, resource: Resource) -> 
     scopes = tuple(sorted({scope for place in places for scope in place}))
     subjects = (account, *directory.rows(access.groups_of, account))
     changes = directory.rows(changes_of, subjects, ("", *scopes))
-    [cut_ms] = directory.rows(cut_times) or [0]
+    [cut_ms] = directory.rows(trimmed_until_ms) or [0]
 
     replay = _Replay(account, places)
     if cut_ms:

@@ -121,7 +121,7 @@ class VisibleRepositories:
         selection = await self._within_reach(identity, "delete", wanted)
         found: list[RepositoryRow] = []
         for _ in range(_BATCHES_MAX):
-            lookup = partial(listings.undeletable, selection=selection, after=after)
+            lookup = partial(listings.restorable_page, selection=selection, after=after)
             rows, after = await self._reads.states.in_group(GROUP_STORAGE, lookup)
             for row in filter(partial(self.may_undelete, identity), rows):
                 if len(found) == limit:

@@ -96,8 +96,8 @@ class MirrorCatalog:
         if folders := tuple(scope.removeprefix("/") for scope in edited if scope.endswith("/")):
             self.stale.update(s for s, m in self.mirrors.items() if m[0].path.startswith(folders))
         if self.mirrors or self.stale:
-            self.stale.update(await self._many_rows(mirrors.asked_after, after))
-            reported = set(await self._many_rows(mirrors.troubled))
+            self.stale.update(await self._many_rows(mirrors.requested_after, after))
+            reported = set(await self._many_rows(mirrors.mirrors_with_problems))
             self.stale.update(scope for scope, _ in reported ^ self._reported)
             self._reported = reported  # `_add` corrects it if a state changes meanwhile
         self._directory_index = index

@@ -23,7 +23,7 @@ from quorepo.cluster.state.lookups.paths import renamed_from
 from quorepo.cluster.state.machine.lookups.access import paths_of
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, rewinds
 from quorepo.cluster.state.machine.schema.recovery import current_timeline, uses_access
-from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
+from quorepo.cluster.state.nonblocking_reader import NonblockingReader, StateVersion
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1.log_pb2 import Rewind
 from quorepo.rpc.config.sections import AuthSection, NodeSection
@@ -77,7 +77,7 @@ class Directory:
         self._changes = states.changes
         self._number: int | None = None
         self._watched_number: int | None = None  # of `_changes`, when `_watch` last read the state
-        self._moment: Moment | None = None
+        self._version: StateVersion | None = None
         self._remembered: dict[Hashable, Any] = {}
         self._remembered_bytes = 0
         self._was_in_use = False
@@ -318,10 +318,10 @@ class Directory:
 
     def _check_for_changes(self) -> None:
         number = None if self._changes is None else self._changes.number
-        moment = self._nonblocking.moment()
-        if moment is None or moment != self._moment:
+        version = self._nonblocking.version()
+        if version is None or version != self._version:
             self._remembered, self._remembered_bytes = {}, 0
-        self._moment, self._number = moment, None if moment is None else number
+        self._version, self._number = version, None if version is None else number
 
     def _changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
         [found] = self._read(lambda connection: [changes_after(connection, index)])
@@ -357,7 +357,7 @@ class Directory:
         return self._read(lambda connection: lookup(connection, *arguments))
 
     def _read[T](self, function: Callable[[Connection], list[T]]) -> list[T]:
-        rows = None if self._moment is None else self._nonblocking.read(function)
+        rows = None if self._version is None else self._nonblocking.read(function)
         return self._reader.read(function) if rows is None else rows
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.lookups.paths import counter_at_rename
-from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
+from quorepo.cluster.state.nonblocking_reader import NonblockingReader, StateVersion
 from quorepo.cluster.state.rows import (
     KnownPacks,
     PathRow,
@@ -39,8 +39,8 @@ class _Known(NamedTuple):
     """A cached path lookup, with the versions of the states that it was read from."""
 
     number: int | None  # of changes, before all of this was read
-    directory: Moment
-    group: Moment
+    directory: StateVersion
+    group: StateVersion
     found: Found
     renamed_at: int | None  # the revision at its last rename; None: not read yet
 
@@ -69,14 +69,14 @@ class NonblockingReads:
     def ask[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs `query` on a group's current state; None if that needs a reader thread."""
         reader = self._readers[group]
-        return None if reader.moment() is None else reader.read(query)
+        return None if reader.version() is None else reader.read(query)
 
     def ask_together[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs a query of several statements on one version of a group's state; None if that needs
         a reader thread.
         """
         reader = self._readers[group]
-        return None if reader.moment() is None else reader.read_together(query)
+        return None if reader.version() is None else reader.read_together(query)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
@@ -113,7 +113,7 @@ class NonblockingReads:
             return known.found  # the core has counted no change since
 
         directory = self._readers[self._directory]
-        directory_now = directory.moment()
+        directory_now = directory.version()
         if directory_now is None:
             return None
 
@@ -136,15 +136,17 @@ class NonblockingReads:
         self._remembered[path] = _Known(number, directory_now, group_now, found, renamed_at)
         return found
 
-    def _find_in_group(self, row: PathRow, known: _Known | None) -> tuple[Moment, Found] | None:
+    def _find_in_group(
+        self, row: PathRow, known: _Known | None
+    ) -> tuple[StateVersion, Found] | None:
         """Returns the version of the group's state, and the repository that a path's row names.
         Returns None if the repository is missing or deleted, or the read would wait."""
         reader = self._readers.get(row.group)
         if reader is None:
             return None
 
-        # Take the moment before the repository's row, so that the row can only be newer.
-        now = reader.moment()
+        # Take the version before the repository's row, so that the row can only be newer.
+        now = reader.version()
         if now is None:
             return None
         if known is not None and known.group == now and known.found.path == row:

@@ -54,7 +54,7 @@ def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
     """A disk that hangs would stop the loop, and health would call the node silent."""
     looks = []
     monkeypatch.setattr(
-        "quorepo.cluster.state.nonblocking_reader.NonblockingReader.moment",
+        "quorepo.cluster.state.nonblocking_reader.NonblockingReader.version",
         lambda _: looks.append(1),
     )
     with running_edge(edge_config(tmp_path / "data")) as server:

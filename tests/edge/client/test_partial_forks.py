@@ -99,7 +99,7 @@ def stored(api, repository_id):
 def test_the_patterns_choose_refs_and_head(
     client, source, path, monkeypatch, separate, only, taken, head
 ):
-    monkeypatch.setattr(chosen_refs, "_REFS_AT_ONCE", 2)
+    monkeypatch.setattr(chosen_refs, "_BATCH_REFS", 2)
     made = client.repositories.fork(SOURCE, path, only=only, separate=separate)
     assert names(client, path) == taken
     assert client.repositories.get(path).head == f"refs/heads/{head}".encode()

@@ -68,7 +68,7 @@ def test_a_watcher_resumes_after_every_message(client, monkeypatch):
 
 
 def test_the_audit_pages_through_an_entry(client, monkeypatch):
-    monkeypatch.setattr(history, "_ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(history, "_BATCH_ROWS", 2)
     for size in (1, 2, 100):
         pages = client.audit.pages(APP, kinds=["change"], page_size=size)
         users = [one.user for page in pages for one in page.records if one.action == "update"]

@@ -75,7 +75,7 @@ class StoppedCluster:
             self._identities[name] = NodeIdentity.open(folder / name, name)
         monkeypatch.setattr(node_config, "load_config", self._config)
         monkeypatch.setattr(node_config, "load_peer_credentials", lambda node: None)
-        monkeypatch.setattr(OldSite, "ask", lambda site: None)  # no node runs
+        monkeypatch.setattr(OldSite, "poll", lambda site: None)  # no node runs
 
     def _config(self, path):
         backup = BackupSection(url=self.url)

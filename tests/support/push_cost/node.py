@@ -58,7 +58,7 @@ class CountedCore(FakeCore):
 
         (result,) = store.apply_batch([entry], actions)
         self._changes.note_applied(group, store.generation, store.applied_index)
-        self._changes.count()
+        self._changes.increment()
         actions.prepare()
         return result
 

@@ -36,7 +36,7 @@ from quorepo.cluster.backup.archive.maintenance.base_intervals import (
 from quorepo.cluster.backup.archive.maintenance.marked_objects import COPY, listed_copies
 from quorepo.cluster.backup.archive.maintenance.trial_report import VERIFICATIONS, Finding, Report
 from quorepo.cluster.backup.archive.needed_files import is_lfs
-from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, starts, timeline_at
+from quorepo.cluster.backup.archive.replay import RebuiltState, rebuild, starts, timeline_at
 from quorepo.cluster.backup.archive.timelines import timeline_name, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import (
     batches_of,
@@ -55,7 +55,7 @@ from quorepo.storage.packs.packfile import PackFile
 _CLOCK_SKEW_MS = 60_000  # between the store and the nodes
 # The last part of a record's name: an id, a number, a stamp, a verification or a cut.
 _RECORD_END = re.compile(r"[0-9a-f]{32}|[0-9]+(-[0-9]+-[0-9]+|-passed|-failed)?|cut")
-_PIECES_AT_ONCE = 8
+_PARALLEL_PIECES = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ class _Trial:
 
     def check_present(self, logs: list[ArchivedLog]) -> None:
         with self._folder() as folder, contextlib.ExitStack() as stack:
-            found: list[tuple[Rebuilt, str]] = []
+            found: list[tuple[RebuiltState, str]] = []
             for log in logs:
                 if rebuilt := self._rebuild(log, folder):
                     stack.callback(rebuilt.close)
@@ -132,7 +132,7 @@ class _Trial:
             self._add(Finding("the newest timeline has no log", True, self.report.timeline, 0))
         self.report.present_is_sound = all(one.from_ms is None for one in self.report.findings)
 
-    def _rebuild(self, log: ArchivedLog, folder: Path) -> Rebuilt | None:
+    def _rebuild(self, log: ArchivedLog, folder: Path) -> RebuiltState | None:
         for stamp in log.bases()[-1:]:
             with contextlib.suppress(ArchiveDamaged):  # `rebuild` reports it
                 base = log.base(stamp)
@@ -149,7 +149,7 @@ class _Trial:
             self._add(Finding(rebuilt.missing, True, log.timeline, rebuilt.position.log_time_ms))
         return rebuilt
 
-    def _repositories(self, rebuilt: Rebuilt) -> list[str]:
+    def _repositories(self, rebuilt: RebuiltState) -> list[str]:
         """Returns the ids of the repositories that a restore brings back; records their paths."""
         state = rebuilt.state
         self._paths.update(state.execute("SELECT repository_id, path FROM paths"))
@@ -159,7 +159,7 @@ class _Trial:
         rows = state.execute(query, (rebuilt.position.log_time_ms,))
         return [one for (one,) in rows if one not in self._purged]
 
-    def _check_purged(self, rebuilt: Rebuilt) -> None:
+    def _check_purged(self, rebuilt: RebuiltState) -> None:
         """Reports live repositories that were purged from the archive. A cluster that missed the
         purge can undelete such a repository, and no restore has it."""
         query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
@@ -174,7 +174,7 @@ class _Trial:
                 )
                 self._add(Finding(text, True, rebuilt.log.timeline, 0, None, {path}))
 
-    def _check_repository(self, rebuilt: Rebuilt, repository_id: str) -> None:
+    def _check_repository(self, rebuilt: RebuiltState, repository_id: str) -> None:
         log, sources = rebuilt.log, plan_packs(rebuilt, repository_id)
         packs = [one for one in sources if not is_lfs(one.pack)]
         with self._folder() as folder:
@@ -299,7 +299,7 @@ class _Trial:
             marked_as |= {name: name for name in map(log.segment_name, log.segment_indexes())}
         known = self.report.damaged.union(archive.marks())
         names = [name for name, mark in marked_as.items() if mark not in known]
-        faults = parallel_map(self._fault_of, names, _PIECES_AT_ONCE)
+        faults = parallel_map(self._fault_of, names, _PARALLEL_PIECES)
         for name, fault in zip(names, faults, strict=True):
             if fault and archive.bucket.exists(name):  # else it has just expired
                 self._add(Finding(fault, True))
@@ -374,7 +374,9 @@ def _key(log: ArchivedLog, source: Source) -> tuple[int, bytes, int, int]:
     return log.group, source.pack.digest, source.timeline, source.segment
 
 
-def _unreachable(rebuilt: Rebuilt, repository_id: str, sources: list[Source], folder: Path) -> str:
+def _unreachable(
+    rebuilt: RebuiltState, repository_id: str, sources: list[Source], folder: Path
+) -> str:
     """Names an object that a ref reaches and the packs lack; empty if there is none."""
     state, key = rebuilt.state, (repository_id,)
     query = "SELECT object_format, detached_head FROM repositories WHERE repository_id = ?"

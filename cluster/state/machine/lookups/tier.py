@@ -36,7 +36,7 @@ class Tier(NamedTuple):
     new_bytes: int  # the part of the backlog that came since `enabled_ms`
 
 
-class Waiting(NamedTuple):
+class BacklogFile(NamedTuple):
     """A pack or LFS file that waits to be uploaded to the cold storage tier."""
 
     file: log_pb2.PackAddition
@@ -76,8 +76,8 @@ def stored_after(
 
 
 def backlog_after(
-    connection: Connection, after: Waiting | None = None, limit: int = _PAGE_FILES
-) -> list[Waiting]:
+    connection: Connection, after: BacklogFile | None = None, limit: int = _PAGE_FILES
+) -> list[BacklogFile]:
     """Returns the next page of files that await upload to the tier, oldest first.
 
     Empty at the end.
@@ -90,7 +90,9 @@ def backlog_after(
         (*((after.arrived_ms, after.file.digest) if after else (-1, b"")), limit),
     ).fetchall()
     check_each(connection, "backlog", (row[0] for row in rows))
-    return [Waiting(_file(*file), arrived_ms, bool(is_new)) for *file, arrived_ms, is_new in rows]
+    return [
+        BacklogFile(_file(*file), arrived_ms, bool(is_new)) for *file, arrived_ms, is_new in rows
+    ]
 
 
 def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.PackAddition]:

@@ -128,7 +128,7 @@ def test_a_follower_keeps_its_journal_within_the_limits():
         feed = archive_feed(FeedSettings(URL, 1000), host, [0], space, "")
         for url, term, index in heard:
             told = {"url": url, **led(leading_term=term, progress={"index": index})}
-            feed.hear([core_pb2.CoreStatus(backup=told)])
+            feed.update_from_peers([core_pb2.CoreStatus(backup=told)])
         return feed.pinned_index(0, LogExtent(10, 99, 99, 0, journal_bytes, 1))
 
     assert pinned() == pinned(("file:///other", 2, 50)) == 1

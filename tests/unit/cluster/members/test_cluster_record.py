@@ -138,7 +138,7 @@ async def test_empty_founders_join_a_restored_node(pods: Pods, api: Api, tmp_pat
     await pods.lose_founders()
     api.token = "nobody needs the API"
     (tmp_path / "n1/data").mkdir(parents=True)
-    TargetDisk(tmp_path / "n1/data", "n1", ADDRESSES["n1"], None).found("restored")
+    TargetDisk(tmp_path / "n1/data", "n1", ADDRESSES["n1"], None).bootstrap("restored")
     identities = await asyncio.wait_for(asyncio.gather(*pods.start(*ADDRESSES)), PATIENCE_S)
     assert {one.cluster_id for one in identities} == {"restored"}
 

@@ -167,9 +167,9 @@ def test_a_peer_gets_a_stored_pack_from_a_fork_or_an_answer_without_a_search(rep
         PackReader(replica.layout, header).open()
 
 
-@pytest.mark.parametrize(("is_cramped", "kept_s"), [(False, KEPT_S), (True, KEPT_S_MIN)])
+@pytest.mark.parametrize(("is_out_of_space", "kept_s"), [(False, KEPT_S), (True, KEPT_S_MIN)])
 async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
-    replica, is_cramped, kept_s
+    replica, is_out_of_space, kept_s
 ):
     replica.push(3)
     now_s = 0.0
@@ -185,7 +185,7 @@ async def test_a_snapshot_names_the_unstored_packs_and_its_sender_keeps_them(
         founding=founding,
         space=space,
         is_in_doubt=lambda _: False,
-        is_cramped=lambda: is_cramped,
+        is_out_of_space=lambda: is_out_of_space,
         monotonic=lambda: now_s,
     )
     sweeper = Sweeper(

@@ -47,7 +47,7 @@ def test_readers_refuse_it_and_tell_the_core(node):
         contextlib.closing(StateReader(node.layout, node.changes)) as reader,
         contextlib.closing(NonblockingReader(node.layout, node.changes)) as nonblocking,
     ):
-        assert nonblocking.moment()
+        assert nonblocking.version()
         assert nonblocking.read(load_position) == reader.read(load_position)
 
         node.go_back()

@@ -27,7 +27,7 @@ def source(tmp_path):
         yield sender.SnapshotSource(
             stores={1: store}, layouts={1: layout}, locks={1: asyncio.Lock()},
             founding=log_pb2.Configuration(), space=mock.Mock(), metrics=mock.MagicMock(),
-            is_in_doubt=lambda group: False, is_cramped=lambda: False,
+            is_in_doubt=lambda group: False, is_out_of_space=lambda: False,
         )  # fmt: skip
 
 

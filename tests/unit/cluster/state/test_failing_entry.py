@@ -48,7 +48,7 @@ def raising(error):
 
 def duplicating_a_deferred_row(context):
     for _ in range(2):
-        context.batch.keep(b"twice", "", context.log_index, context.time_ms, b"")
+        context.batch.store_result(b"twice", "", context.log_index, context.time_ms, b"")
 
 
 def sqlite_error(code):
@@ -83,7 +83,7 @@ def test_the_exact_entry_of_a_batch_is_named(store, scratch, monkeypatch, bug):
 
     with pytest.raises(FatalError, match="failed before") as refused:
         store.sync()
-    assert FailingEntry.behind(refused.value) is live.value
+    assert FailingEntry.find_in(refused.value) is live.value
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_the_machines_own_trouble_is_no_failing_entry(store, scratch, monkeypatc
     with pytest.raises(type(error)) as replayed:
         replay_entries(scratch, pushes())
 
-    assert FailingEntry.behind(live.value) is None
+    assert FailingEntry.find_in(live.value) is None
     assert replayed.value is error
 
 
@@ -115,7 +115,7 @@ def test_a_gap_in_the_log_is_no_failing_entry(store):
     entries = pushes()
     with pytest.raises(FatalError, match="gap") as gap:
         store.apply_batch([entries[0], entries[2]], RecordingFiles())
-    assert FailingEntry.behind(gap.value) is None
+    assert FailingEntry.find_in(gap.value) is None
 
 
 def test_an_entry_without_a_command_is_a_failing_entry(scratch):

@@ -11,8 +11,8 @@ from quorepo.cluster.state.lookups.key_ranges import contains, intersection, sta
 from quorepo.cluster.state.lookups.listings import (
     Selection,
     granted_ranges,
+    restorable_page,
     selected_paths,
-    undeletable,
 )
 from quorepo.cluster.state.machine.schema import local_indexes
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT
@@ -78,10 +78,10 @@ def test_paged_listings_return_exactly_the_granted_repositories(state, seed):
         after = rows[-1][0].path
     assert found == [path for path in paths if path in granted + single and text in path.lower()]
 
-    found, after = undeletable(state, selection, "")
+    found, after = restorable_page(state, selection, "")
     while after:
         assert len(after) < 8
-        rows, after = undeletable(state, selection, after)
+        rows, after = restorable_page(state, selection, after)
         found += rows
     assert [row.deleted_path for row in found] == sorted({*granted} - {*expired}, key=id_of)
 
@@ -111,7 +111,7 @@ def test_a_batch_costs_the_same_on_a_larger_site(state, grants, prefix, purge_ms
         steps = []
         state.set_progress_handler(lambda: steps.append(1), 1)
         selection = selection_of(state, prefix)
-        assert undeletable(state, selection, "")[0]
+        assert restorable_page(state, selection, "")[0]
         assert all(selected_paths(state, selection, "", text) for text in ("", "nothing"))
         return len(steps)
 

@@ -101,7 +101,7 @@ def rows(machine):
 @pytest.mark.parametrize("rows_max", [1, 2, 3, 7, 20, 2000])
 def test_the_parts_leave_exactly_the_rows_of_a_whole_purge(rows_max, monkeypatch):
     monkeypatch.setattr(purging, "_ROWS_MAX", rows_max)
-    monkeypatch.setattr(lfs, "_ROWS_AT_ONCE", 3)
+    monkeypatch.setattr(lfs, "_BATCH_ROWS", 3)
     monkeypatch.setattr(lfs.drop_some, "__defaults__", (3,))
     with deleted() as whole, deleted() as in_parts:
         assert not has_more(whole, WHOLE)

@@ -32,9 +32,9 @@ def steps_of_lookups(idle):
                 state.execute("INSERT INTO policies VALUES (?, ?, 'pull', ?)", row)
         state.set_progress_handler(lambda: steps.append(1), 1)
         troubled = [(path, "pull") for path, one in STATES.items() if one.is_troubled]
-        assert mirrors.troubled(state) == troubled
+        assert mirrors.mirrors_with_problems(state) == troubled
         assert mirrors.any_sealed(state)
-        assert sorted(mirrors.asked_after(state, 9)) == [*STATES]
+        assert sorted(mirrors.requested_after(state, 9)) == [*STATES]
         assert [row.path for row in mirrors.mirrors_below(state, "own/")] == [*STATES]
         assert len(mirrors.mirrors_in(state, [*STATES])) == len(STATES)
         return len(steps)

@@ -51,14 +51,14 @@ def reserve(path: str, repository: str = REPOSITORY) -> log_pb2.ReservePath:
 
 
 def test_reads_return_none_before_a_state_exists(glance: NonblockingReader) -> None:
-    assert glance.moment() is None
+    assert glance.version() is None
     assert glance.repository(REPOSITORY) is None
 
 
 def test_a_closed_reader_opens_no_file_again(writer, glance):
-    assert glance.moment() is not None
+    assert glance.version() is not None
     glance.close()
-    assert glance.moment() is None
+    assert glance.version() is None
 
 
 def test_the_moment_changes_with_every_commit_and_not_between_commits(
@@ -67,21 +67,21 @@ def test_the_moment_changes_with_every_commit_and_not_between_commits(
     writer.apply(transaction(update(MAIN, 1)))
     seen = []
     for number in range(2, 6):
-        moment = glance.moment()
+        moment = glance.version()
         assert moment is not None
-        assert glance.moment() == moment
+        assert glance.version() == moment
         assert glance.repository(REPOSITORY) == reader.repository(REPOSITORY)
         seen.append(moment)
         writer.apply(transaction(update(MAIN, number, number - 1)))
     assert len(set(seen)) == len(seen)
-    assert glance.moment() not in seen
+    assert glance.version() not in seen
 
 
 def test_snapshot_returns_none_above_the_ref_limit_or_after_deletion(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1), update("refs/heads/other", 2)))
-    assert glance.moment() is not None
+    assert glance.version() is not None
     assert glance.snapshot(REPOSITORY, refs_max=2) == reader.snapshot(REPOSITORY)
     assert glance.snapshot(REPOSITORY, refs_max=1) is None
     writer.apply(transaction(update(MAIN, 3, 1)))  # no transaction was left open
@@ -97,11 +97,11 @@ def test_reader_switches_to_a_newly_installed_generation(
     copy = layout.state_dir / "copy.sqlite3"
     writer.store.copy_to(copy)
     writer.apply(transaction(update(MAIN, 2, 1)))
-    before, old = glance.moment(), glance.repository(REPOSITORY)
+    before, old = glance.version(), glance.repository(REPOSITORY)
     assert old is not None
     assert old.counter == 2
     assert install(layout, 1, copy) == 2
-    assert glance.moment() not in (None, before)
+    assert glance.version() not in (None, before)
     new = glance.repository(REPOSITORY)
     assert new is not None
     assert new.counter == 1
@@ -111,17 +111,17 @@ def test_damaged_current_missing_file_or_wrong_disk_returns_none(
     writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
-    assert glance.moment() is not None
+    assert glance.version() is not None
     (layout.state_dir / "CURRENT").write_bytes(b"rubbish\n")
-    assert glance.moment() is None
+    assert glance.version() is None
     (layout.state_dir / "CURRENT").write_bytes(b"state.7.sqlite3\n")
-    assert glance.moment() is None
+    assert glance.version() is None
     assert not state_path(layout, 7).exists()
     (layout.state_dir / "CURRENT").write_bytes(b"state.1.sqlite3\n")
-    moment = glance.moment()
+    moment = glance.version()
     assert moment is not None
     record_wrong_disk(layout.data_dir, "older-start", "an old copy", "n2")
-    assert glance.moment() is None
+    assert glance.version() is None
 
 
 def test_a_path_stays_cached_until_the_change_counter_advances(
@@ -148,9 +148,9 @@ def test_a_path_stays_cached_until_the_change_counter_advances(
         assert found == asked.lookup("a/b")
         writer.apply(transaction(update(MAIN, number, number - 1)))
         assert told.lookup("a/b") is found  # nobody was told of it yet
-        core.count()
+        core.increment()
     record_wrong_disk(layout.data_dir, "older-start", "an old copy", "n2")
-    core.count()
+    core.increment()
     assert told.lookup("a/b") is None
     for glances in (asked, told):
         glances.close()

@@ -62,7 +62,7 @@ def test_the_index_has_exactly_the_troubled_mirrors(directory):
     for key, state in STATES.items():
         add_mirror(directory, key, state)
 
-    found = {key for key, _ in mirrors.troubled(directory.connection)}
+    found = {key for key, _ in mirrors.mirrors_with_problems(directory.connection)}
     assert found == {key for key, state in STATES.items() if state.is_troubled}
 
 

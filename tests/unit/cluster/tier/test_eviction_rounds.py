@@ -140,7 +140,7 @@ async def test_a_round_that_freed_a_file_reports_no_problem_although_the_disk_is
     replica.disk_bytes = 0
     await replica.evict_for(0.9)
     assert left() == []
-    assert (replica.evictor.problem, replica.evictor.is_cramped()) == ("", False)
+    assert (replica.evictor.problem, replica.evictor.is_out_of_space()) == ("", False)
 
 
 @in_virtual_time
@@ -158,7 +158,7 @@ async def test_files_that_cannot_go_are_not_read_and_let_no_load_hope(replica, m
 async def test_a_disk_that_cannot_be_freed_is_a_problem_only_while_it_is_low(replica):
     async def after_a_tick():
         await asyncio.sleep(1)
-        return bool(replica.evictor.problem), replica.evictor.is_cramped()
+        return bool(replica.evictor.problem), replica.evictor.is_out_of_space()
 
     replica.push("a", "young")
     async with replica.evicting():

@@ -13,7 +13,7 @@ from support.state.state_log import REPOSITORY, update
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.backup.archive.archive import Archive
-from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound
+from quorepo.cluster.backup.archive.blob_copies import Blob, is_intact
 from quorepo.cluster.backup.archive.faults import (
     ArchiveRefused,
     ArchiveUnavailable,
@@ -103,7 +103,7 @@ class Cluster:
         """Each needed file that counts as stored can be read."""
         names = [file.digest for _, file in needed_files(self.state)]
         for blob in map(Blob.of_pack, stored_among(self.state, names)):
-            assert any(is_sound(self.store, blob, f"{blob.name}.{copy}") for copy in range(3))
+            assert any(is_intact(self.store, blob, f"{blob.name}.{copy}") for copy in range(3))
 
 
 @pytest.fixture

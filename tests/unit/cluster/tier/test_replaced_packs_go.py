@@ -28,10 +28,10 @@ async def test_replaced_packs_go_early_only_if_nothing_can_be_evicted(replica, m
         while replica.low():
             await asyncio.sleep(0.01)
         assert are_kept()
-        assert not replica.evictor.is_cramped()
+        assert not replica.evictor.is_out_of_space()
         assert not replica.has("idle", idle)
         replica.disk_bytes = 0  # the merged pack is not stored
         while are_kept():
             await asyncio.sleep(0.01)
-    assert replica.evictor.is_cramped()
+    assert replica.evictor.is_out_of_space()
     assert replica.has("a", merge.added[0].digest)

@@ -22,7 +22,7 @@ from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire, pl
 from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
 from quorepo.cluster.backup.archive.tier_store import Position, TierStore
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable
 from quorepo.cluster.backup.archiver.led_group import StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.backup_config import StoreSection
@@ -205,7 +205,7 @@ def test_a_backup_does_not_settle_in_a_tier_and_expires_nothing_there(node, tmp_
     archive = Archive.open(node.enable().section.url)
     for attempt in (
         lambda: claim(archive, archive_pb2.Timeline(number=1, cluster_id="other")),
-        OwnTimeline(archive, node, "other", [1]).secure,
+        OwnTimeline(archive, node, "other", [1]).find_or_create,
         lambda: plan_expiry(archive, tmp_path, now_ms=0, keep_ms=0),
         lambda: known_repositories(archive, tmp_path),
     ):
@@ -306,7 +306,7 @@ def test_an_expiry_between_the_upload_and_the_command_makes_it_look_again(node):
 def test_a_leader_that_cannot_commit_does_not_read_its_copies_again_and_again(node, monkeypatch):
     name = node.push()
     with monkeypatch.context() as patch:
-        patch.setattr(node, "propose", mock.Mock(side_effect=CoreAway("the disk is full")))
+        patch.setattr(node, "propose", mock.Mock(side_effect=CoreUnavailable("the disk is full")))
         node.enable().run("upload")
     monkeypatch.setattr(Bucket, "get", mock.Mock(side_effect=AssertionError))
     assert not node.run("upload")

@@ -11,7 +11,7 @@ from quorepo.cluster.backup.archive.maintenance.overview import overview
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archiver.archiver_tasks import ArchiveScanner
 from quorepo.cluster.backup.fence_record import FenceRecord
-from quorepo.cluster.backup.site.inquiry import Inquiry
+from quorepo.cluster.backup.site.inquiry import TakeoverCheck
 from quorepo.internal.v1.archive_pb2 import Timeline
 
 
@@ -57,7 +57,7 @@ def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):
 
 def test_the_fence_sees_a_successor_whose_name_is_cached_as_absent(archive, root, monkeypatch):
     claim(archive, Timeline(number=1, cluster_id="old"))
-    ask = Inquiry(root.as_uri(), None, 0)
+    ask = TakeoverCheck(root.as_uri(), None, 0)
     known = ask(FenceRecord("old"))
     claim(archive, Timeline(number=2, cluster_id="new"))
     monkeypatch.setattr(Bucket, "exists", lambda *_: False)

@@ -46,7 +46,7 @@ class Leader:
         (no_backlog := Future()).set_result(([], False))
         host = SimpleNamespace(status=self._raft_status, run_on=lambda *_: no_backlog)
         self.feed = archive_feed(FeedSettings(self.url, 1000), host, [1], None, "own")
-        self.feed.hear(peers)
+        self.feed.update_from_peers(peers)
         self.archiver = Archiver(self.config, self.node)
 
     def _raft_status(self, _group):

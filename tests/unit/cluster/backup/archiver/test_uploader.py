@@ -29,7 +29,7 @@ from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_cop
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
 from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects
-from quorepo.cluster.backup.archiver.archiver_node import CoreAway
+from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost
 from quorepo.cluster.backup.archiver.log_upload import LogUpload
@@ -269,11 +269,11 @@ def test_a_node_that_is_cut_off_writes_no_receipt(node, log, monkeypatch):
     receipts = log.receipts()
 
     def without_majority(group):
-        raise CoreAway("no majority confirms the leader")
+        raise CoreUnavailable("no majority confirms the leader")
 
     node.push()
     monkeypatch.setattr(node, "read_index", without_majority)
-    with pytest.raises(CoreAway):
+    with pytest.raises(CoreUnavailable):
         upload.write_receipt()
     assert log.receipts() == receipts
 
@@ -390,7 +390,7 @@ def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node,
     archiver = Archiver(BackupSection(url=root.as_uri()), node)
     with pytest.raises(ArchiveUnusable):
         archiver._upload(1)
-    with pytest.raises(CoreAway, match="still refused"):
+    with pytest.raises(CoreUnavailable, match="still refused"):
         archiver._keep_restorable(1)
     assert objects(root) == before
     view.groups[1].leading_term = 0

@@ -10,7 +10,7 @@ from support.state.state_log import replacement
 
 from quorepo.cluster.backup.archive import unpacking
 from quorepo.cluster.backup.archive.archive import Archive
-from quorepo.cluster.backup.archive.blob_copies import Blob, is_sound, upload
+from quorepo.cluster.backup.archive.blob_copies import Blob, is_intact, upload
 from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
@@ -47,7 +47,7 @@ class Tier:
 
     def has_all(self, store):
         marks, blobs = store.marks(), map(Blob.of_pack, self.files)
-        return all(is_sound(store, blob, blob.current_copy(marks)) for blob in blobs)
+        return all(is_intact(store, blob, blob.current_copy(marks)) for blob in blobs)
 
     def piece(self, root):
         return next(root.glob(f"packs/*/{self.pack.digest.hex()}*"))

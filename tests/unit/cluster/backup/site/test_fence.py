@@ -13,7 +13,7 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
-from quorepo.cluster.backup.site.inquiry import Inquiry
+from quorepo.cluster.backup.site.inquiry import TakeoverCheck
 from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, log_pb2
@@ -45,7 +45,7 @@ def start(archive, root, tmp_path, clock):
 
     def start(lease_s=0, cluster="old", meanwhile=lambda: None):
         def ask(known):
-            found = Inquiry(root.as_uri(), None, lease_s)(known)
+            found = TakeoverCheck(root.as_uri(), None, lease_s)(known)
             meanwhile()
             return found
 
@@ -56,31 +56,33 @@ def start(archive, root, tmp_path, clock):
 
 
 def asked(fence):
-    fence.ask()
+    fence.check_archive()
     return fence
 
 
 def test_only_the_own_archive_supersedes_and_that_is_final(start, archive):
-    assert asked(start()).obstacle() is None
+    assert asked(start()).write_error() is None
     claim(archive, NEXT)
-    assert asked(start(cluster="stranger")).obstacle() is None
-    assert "superseded by timeline 2" in str(asked(start()).obstacle())
+    assert asked(start(cluster="stranger")).write_error() is None
+    assert "superseded by timeline 2" in str(asked(start()).write_error())
     archive.bucket.delete("timelines/2")
     assert asked(start()).superseded_by == 2
-    assert start(cluster="recovered").obstacle() is None
+    assert start(cluster="recovered").write_error() is None
 
 
 def test_a_successor_that_refilled_an_emptied_archive_supersedes_too(start, archive):
-    assert asked(start()).obstacle() is None
+    assert asked(start()).write_error() is None
     archive.bucket.delete("timelines/1")
-    assert asked(start()).obstacle() is None
+    assert asked(start()).write_error() is None
     claim(archive, NEXT)
     assert asked(start()).superseded_by == 2
 
 
 def test_a_peer_of_the_same_cluster_tells_it(start):
     for cluster, later in (("stranger", 0), ("old", 2)):
-        start().hear([core_pb2.CoreStatus(cluster_id=cluster, condition={"superseded_by": 2})])
+        start().update_from_peers(
+            [core_pb2.CoreStatus(cluster_id=cluster, condition={"superseded_by": 2})]
+        )
         assert start().superseded_by == later
 
 
@@ -90,7 +92,7 @@ async def test_the_first_write_waits_for_the_answer(start, archive):
     assert "still asking" in str(await fence.admit(0))
     fence.describe(condition := core_pb2.CoreCondition())
     assert condition.awaits_archive  # so that the edge calls no webhook yet
-    refusal, _ = await asyncio.gather(fence.admit(60), asyncio.to_thread(fence.ask))
+    refusal, _ = await asyncio.gather(fence.admit(60), asyncio.to_thread(fence.check_archive))
     assert "superseded" in str(refusal)
 
 
@@ -113,9 +115,9 @@ async def test_a_hanging_archive_stops_writes_only_with_a_lease(start, clock, le
 
 def test_a_lease_counts_from_before_the_question(start, clock):
     fence = asked(start(30, meanwhile=lambda: clock.advance(29)))
-    assert fence.obstacle() is None
+    assert fence.write_error() is None
     clock.advance(1)
-    assert "no lease" in str(fence.obstacle())
+    assert "no lease" in str(fence.write_error())
 
 
 def test_an_empty_folder_renews_no_lease(start, clock, root, tmp_path):
@@ -125,7 +127,7 @@ def test_an_empty_folder_renews_no_lease(start, clock, root, tmp_path):
     clock.advance(30)
     assert "holds no timeline" in asked(fence).lease_problem()
     (tmp_path / "unmounted").replace(root)
-    assert asked(fence).obstacle() is None
+    assert asked(fence).write_error() is None
 
 
 @pytest.mark.parametrize("number", [2, 3])
@@ -134,9 +136,9 @@ def test_a_successor_outwaits_the_longest_lease(start, archive, clock, monkeypat
     monkeypatch.setattr(succession, "time", clock)
     fences = [asked(start(5)), asked(start(30))]
     claim(archive, NEXT)
-    assert not any(fence.obstacle() for fence in fences)
+    assert not any(fence.write_error() for fence in fences)
     assert succession.supersede(archive, Timeline(number=number, cluster_id="new")) == 30
-    assert all(fence.obstacle() for fence in fences)
+    assert all(fence.write_error() for fence in fences)
 
 
 async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
@@ -161,7 +163,7 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
 
 def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, monkeypatch):
     claim(archive, Timeline(number=1, cluster_id="old"))
-    ask = Inquiry(root.as_uri(), None, 0)
+    ask = TakeoverCheck(root.as_uri(), None, 0)
     known = ask(FenceRecord("old"))
     with monkeypatch.context() as patch:
         patch.delattr(type(archive.bucket), "listing")
@@ -180,5 +182,5 @@ def test_a_node_remembers_whether_its_archive_was_encrypted(tmp_path, has_key):
     claim(Archive.open(url, key, create=True), Timeline(number=1, cluster_id="old"))
     assert not FenceRecord.had_unencrypted_archive(tmp_path)
 
-    Inquiry(url, key, 0)(FenceRecord("old")).save(tmp_path)
+    TakeoverCheck(url, key, 0)(FenceRecord("old")).save(tmp_path)
     assert FenceRecord.had_unencrypted_archive(tmp_path) != has_key
