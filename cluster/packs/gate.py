@@ -29,7 +29,7 @@ from quorepo.cluster.state.machine.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.errors import FatalError, QuorepoError, StorageFull, Unavailable
-from quorepo.storage.processes.logs import Work, fields, work_for
+from quorepo.storage.processes.logs import LoggedRequest, fields, set_logged_request
 
 log = logging.getLogger(__name__)
 
@@ -215,7 +215,7 @@ class StagedPackGate:
         self._running.pop(digest, None)
 
     async def _fetch(self, group: int, need: PackNeed, from_replica: str) -> None:
-        work_for(Work(need.request_id))
+        set_logged_request(LoggedRequest(need.request_id))
         slots = self._lfs_fetches if need.pack_bytes > SMALL_BYTES_MAX else self._small_lfs_fetches
         try:
             async with slots if lfs_oid(need.digest) else contextlib.nullcontext():

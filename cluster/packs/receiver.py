@@ -67,7 +67,7 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.processes.logs import Work, fields, work_for
+from quorepo.storage.processes.logs import LoggedRequest, fields, set_logged_request
 
 log = logging.getLogger(__name__)
 
@@ -209,7 +209,7 @@ class PackReceiver:
         if first is None or first.WhichOneof("kind") != "header":
             raise InvalidArgument("the first message has to be the header")
         header = first.header
-        work_for(Work(header.request_id))  # this task ends with the call
+        set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
         check_header(header, self._limits.pack_bytes_max)
         already_held = await self._take_in(header, requests, sender)
         if header.replacement:
@@ -323,7 +323,7 @@ class PackReceiver:
         Raises as `fetch`.
         """
         header, source = request.pack, PeerAddress(request.source_node, request.source_address)
-        work_for(Work(header.request_id))  # this task ends with the call
+        set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
         # If the entry overtook this call, the gate fetches from the leader, perhaps over the link.
         self._interrupt_fetch(header, header.pack_bytes // 2)
         fetch, reported = asyncio.create_task(self.fetch([source], header)), None

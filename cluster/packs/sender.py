@@ -51,7 +51,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     Unavailable,
 )
-from quorepo.storage.processes.logs import Work, work_for
+from quorepo.storage.processes.logs import LoggedRequest, set_logged_request
 
 _BATCHED_BYTES_MIN = 8 * 1024 * 1024  # by then a stream has shown whether its link is slow
 
@@ -188,7 +188,7 @@ class PackSender:
         Raises InvalidArgument, NotFound, Unavailable.
         """
         header = request.pack
-        work_for(Work(header.request_id))  # this task ends with the call
+        set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
         check_header(header, self._limits.pack_bytes_max)
         if request.offset > header.pack_bytes + header.index_bytes:
             raise InvalidArgument(f"offset {request.offset} is past the end")

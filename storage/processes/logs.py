@@ -56,7 +56,7 @@ def request_text(request_id: bytes) -> str:
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
-class Work:
+class LoggedRequest:
     """Holds the id of the request that a task serves, so that its log lines can name it."""
 
     __slots__ = ("request_id",)
@@ -66,24 +66,24 @@ class Work:
         self.request_id = request_id
 
 
-_work: contextvars.ContextVar[Work | None] = contextvars.ContextVar("work", default=None)
+_work: contextvars.ContextVar[LoggedRequest | None] = contextvars.ContextVar("work", default=None)
 
 
-def work_for(work: Work | None) -> contextvars.Token[Work | None]:
+def set_logged_request(work: LoggedRequest | None) -> contextvars.Token[LoggedRequest | None]:
     """Sets the request whose id appears in the log lines of this task, and of the tasks that it
     starts.
     """
     return _work.set(work)
 
 
-def forget_work(token: contextvars.Token[Work | None]) -> None:
-    """Restores the request id that this task's log lines had before `work_for` returned `token`.
-    Call it in the same task.
+def reset_logged_request(token: contextvars.Token[LoggedRequest | None]) -> None:
+    """Restores the request id that this task's log lines had before `set_logged_request` returned
+    `token`. Call it in the same task.
     """
     _work.reset(token)
 
 
-def current_work() -> Work | None:
+def get_logged_request() -> LoggedRequest | None:
     """Returns the request that this task works for, or None."""
     return _work.get()
 
@@ -311,7 +311,7 @@ def level_of_workers() -> LogLevel:
     return "error" if threshold >= logging.ERROR else "warning"
 
 
-def pass_on(logger: logging.Logger, what: str, line: str, **about: Any) -> None:
+def log_child_line(logger: logging.Logger, what: str, line: str, **about: Any) -> None:
     """Logs a line from a child process inside a field, so that it cannot forge another log line.
     The line keeps its level; one without a level (a traceback, native output) is a warning."""
     found = _PASSED_ON.match(line)

@@ -16,7 +16,7 @@ from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.cluster.status_messages import group_status_message, merge_peers, node_view
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.health.assessment import assess
-from quorepo.rpc.edge.members.member_views import fill_in, group_message
+from quorepo.rpc.edge.members.member_views import add_member_details, group_message
 from quorepo.v1 import cluster_pb2
 
 GROUPS = (0, 1)
@@ -177,6 +177,6 @@ class Model:
             cluster_pb2.NodeStatus(name=node, reachable=node in heard, ready=node in ready)
             for node in self.nodes
         ]
-        fill_in(nodes, core, ())
+        add_member_details(nodes, core, ())
         groups = map(group_message, core.groups)
         return assess(cluster_pb2.GetStatusResponse(answered_by=asked, nodes=nodes, groups=groups))

@@ -10,9 +10,9 @@ from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor, Mark
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.webhooks.deliverer import _TIMEOUT_S
-from quorepo.rpc.edge.webhooks.lease import Lease
+from quorepo.rpc.edge.webhooks.lease import LeaderLease
 from quorepo.rpc.edge.webhooks.outbox import Outbox
-from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.pages import PendingDelivery
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 from quorepo.v1.event_pb2 import Event
@@ -69,7 +69,7 @@ class Sender:
         self._tasks = tasks
         self.metrics = EdgeMetrics()
         self._slots = DeliverySlots(self.metrics)
-        self._lease = Lease()
+        self._lease = LeaderLease()
         self.is_confirmed = True
         self.build_s = BUILD_S
         self.skips = set()
@@ -87,7 +87,7 @@ class Sender:
 
         self._count += 1
         event = Event(repository_id=repository, path=repository)
-        due = Due(f"{repository} {self._count}", START, event, None, "")
+        due = PendingDelivery(f"{repository} {self._count}", START, event, None, "")
         self._pending[url, repository].append((due.id, now()))
         self.boxes[url].add([due])
         return due.id

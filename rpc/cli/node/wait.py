@@ -117,8 +117,8 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     from quorepo.rpc.edge.health.group_problems import awaited_voters
     from quorepo.rpc.edge.health.member_problems import (
         blocked_by_old_level,
-        held_level,
         too_old_members,
+        unfinished_upgrade,
     )
 
     try:
@@ -130,7 +130,7 @@ def _node_state(settings: Settings, node: str) -> _NodeState:
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return _NodeState("the cluster does not know it yet")
-    if found in blocked_by_old_level(status) and (held := held_level(status)):
+    if found in blocked_by_old_level(status) and (held := unfinished_upgrade(status)):
         return _NodeState(held.what, is_member=True, next_step=held.next_step)
     if found.ready and found.member == "voter" and (awaited := awaited_voters(status)):
         text = f"ready, but no node may stop while a voter is behind ({', '.join(awaited)})"

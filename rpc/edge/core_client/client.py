@@ -46,7 +46,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.processes.logs import current_work
+from quorepo.storage.processes.logs import get_logged_request
 
 PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
 CORE_TIMEOUT_S = 4.0  # for a status; above what the core gives its peers
@@ -586,7 +586,7 @@ class CoreClient:
 
 def _asked_as() -> bytes:
     """Returns the id of this task's request, for the logs of other processes and nodes."""
-    work = current_work()
+    work = get_logged_request()
     return b"" if work is None else work.request_id
 
 

@@ -147,7 +147,7 @@ class Activity:
         states: States,
         node: NodeSection,
     ) -> None:
-        self.own = ProcessActivity(guard, node, imports.under_way)
+        self.own = ProcessActivity(guard, node, imports.unfinished)
         self._fronts = fronts
         self._peers = peers
         self._queries = queries

@@ -41,7 +41,7 @@ from quorepo.rpc.edge.health.setting_problems import (
 )
 from quorepo.rpc.edge.health.shared_causes import (
     no_service,
-    slow_entry,
+    slow_entry_problems,
     takes_pushes,
     with_safe_advice,
 )
@@ -148,7 +148,7 @@ def _problems(
         *slow_links(status),
         *lagging_nodes(status),
         *group_problems(status),
-        *slow_entry(status, services),
+        *slow_entry_problems(status, services),
         *map(Problem.of, status.backup.problems),
         *map(Problem.of, status.tier.problems),
         *_of_mirrors(status),

@@ -33,7 +33,7 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.health.tier_status import add_reports, status_from_state
 from quorepo.rpc.edge.members.member_views import (
     add_level_waits,
-    fill_in,
+    add_member_details,
     group_message,
     node_message,
 )
@@ -141,7 +141,9 @@ class ClusterStatus:
     ) -> list[cluster_pb2.NodeStatus]:
         """Returns this node, the checked ones and unregistered members, with their membership."""
         nodes = [own, *checked]
-        fill_in(nodes, status, await self._draining())  # sets `member`, which later steps read
+        add_member_details(
+            nodes, status, await self._draining()
+        )  # sets `member`, which later steps read
 
         addresses = [node.peer_address for node in checked if node.member != "removed"]
         self._node_reports.is_dns_stalled = self._peers.is_dns_stalled(addresses)

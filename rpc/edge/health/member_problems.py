@@ -61,7 +61,7 @@ def membership_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Probl
     for node in status.nodes:
         if node.version and is_member(node):
             versions.setdefault(node.version, []).append(node.name)
-    if problems := [one for one in (held_level(status), too_old_members(status)) if one]:
+    if problems := [one for one in (unfinished_upgrade(status), too_old_members(status)) if one]:
         yield from problems
     elif len(versions) > 1:
         listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
@@ -88,7 +88,7 @@ def _holders(status: cluster_pb2.GetStatusResponse) -> list[str]:
     return [one.name for one in nodes if one.level_wait == Wait.HELD and one.level >= BASE_LEVEL]
 
 
-def held_level(status: cluster_pb2.GetStatusResponse) -> Problem | None:
+def unfinished_upgrade(status: cluster_pb2.GetStatusResponse) -> Problem | None:
     """Returns a health problem if nodes were upgraded again before the previous upgrade was
     finished.
     """

@@ -239,7 +239,7 @@ class Readiness:
                 self._answered_at = self._monotonic()
             return self._answer
 
-    async def obstacle(self, asked: str | None) -> str | None:
+    async def unready_reason(self, asked: str | None) -> str | None:
         """Returns why /readyz answers 503 for this value of its parameter `service`; None: it is
         ready.
         """
@@ -260,7 +260,9 @@ class Readiness:
     def _stays_although_slow(self) -> bool:
         if self.is_leaving or self._stopping.is_set() or self.is_check_stale():
             return False
-        return self._slow_service.stays(self._status, has_caught_up=self._node_reports.has_served)
+        return self._slow_service.stays_in_service(
+            self._status, has_caught_up=self._node_reports.has_served
+        )
 
     async def _ask(self) -> Service:
         """Returns what this node serves, within a timeout so that the caller does not give up."""

@@ -51,7 +51,9 @@ def nodes_stalled_in_apply(status: GetStatusResponse) -> list[str]:
     return [node.name for node in stalled] if is_shared else []
 
 
-def slow_entry(status: GetStatusResponse, services: Sequence[Service]) -> Iterator[Problem]:
+def slow_entry_problems(
+    status: GetStatusResponse, services: Sequence[Service]
+) -> Iterator[Problem]:
     """Yields a problem if the nodes are busy applying one slow log entry, which a restart would
     only begin again.
     """

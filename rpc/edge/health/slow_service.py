@@ -32,7 +32,7 @@ class SlowService:
         self.reads_in_time = False
         self.is_outdone = False
 
-    def stays(self, status: core_pb2.CoreStatus, *, has_caught_up: bool) -> bool:
+    def stays_in_service(self, status: core_pb2.CoreStatus, *, has_caught_up: bool) -> bool:
         """Returns whether a slow node still passes the readiness probe `/readyz?service=best`, and
         so stays in the load balancer.
 

@@ -12,7 +12,7 @@ def ready_routes(readiness: Readiness) -> list[web.RouteDef]:
     """Returns the routes that tell load balancers whether git clients are served here."""
 
     async def ready(request: web.Request) -> web.Response:
-        why = await readiness.obstacle(request.query.get("service"))
+        why = await readiness.unready_reason(request.query.get("service"))
         if why is None:
             return web.Response(text="ready\n", headers=NO_CACHE)
         return web.Response(status=503, text=f"not ready: {why}\n", headers=NO_CACHE)

@@ -28,12 +28,12 @@ from quorepo.rpc.edge.imports.source_messages import (
     FetchChosen,
     Fetched,
     ProgressReport,
+    RemoteSettings,
     SourceRequest,
-    Terms,
     TransferLfs,
 )
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError, Rejected
-from quorepo.storage.processes.logs import pass_on
+from quorepo.storage.processes.logs import log_child_line
 from quorepo.storage.workers.child_process import error_lines, receive_message, start_child
 from quorepo.storage.workers.job_frames import encode, framed
 
@@ -53,7 +53,7 @@ _ENVIRONMENT = (
 )
 
 
-class Ask(Protocol):
+class SendRequest(Protocol):
     """A function that sends requests, one at a time, to the child process that talks to another git
     server.
     """
@@ -176,7 +176,7 @@ async def fetch(
 
 
 async def fetch_chosen(
-    ask: Ask,
+    ask: SendRequest,
     starts: Sequence[bytes],
     refs_max: int,
     names: Sequence[bytes] = (),
@@ -235,7 +235,7 @@ class SpareProcesses:
         """Returns an idle process to the pool."""
         self._idle.append((time.monotonic(), spare))
 
-    async def end_idle(self, idle_s: float) -> None:
+    async def kill_idle(self, idle_s: float) -> None:
         """Kills the processes that have been idle for `idle_s`. The owner calls it now and then."""
         while self._idle and self._idle[0][0] <= time.monotonic() - idle_s:
             await self._idle.popleft()[1].end()
@@ -248,7 +248,7 @@ async def source_process(
     proxy_url: str,
     outcome: str = "",
     spares: SpareProcesses | None = None,
-) -> AsyncIterator[Ask]:
+) -> AsyncIterator[SendRequest]:
     """Starts or reuses the child process (`source.py`) that talks to a remote repository, and
     yields a function that sends it requests.
 
@@ -259,8 +259,8 @@ async def source_process(
     running.said.clear()
 
     async def ask[T](request: SourceRequest[T], on_progress: Callable[[int, int], None]) -> T:
-        terms = terms_of(source, config, proxy_url)
-        return await _converse(running, terms, request, on_progress, outcome)
+        settings = remote_settings(source, config, proxy_url)
+        return await _converse(running, settings, request, on_progress, outcome)
 
     try:
         async with asyncio.timeout(config.timeout_s):
@@ -287,14 +287,14 @@ async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None
     assert process.stderr is not None
     async for line in error_lines(process.stderr):
         said.append(line)
-        pass_on(log, "import process", line, pid=process.pid)
+        log_child_line(log, "import process", line, pid=process.pid)
 
 
-def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
+def remote_settings(source: Source, config: ImportsSection, proxy_url: str) -> RemoteSettings:
     """Combines a remote repository's URL and credential with the `[imports]` limits into the
     settings of a request to it.
     """
-    return Terms(
+    return RemoteSettings(
         url=source.url,
         authorization=source.authorization,
         allow_http=config.allow_http,
@@ -311,7 +311,7 @@ def terms_of(source: Source, config: ImportsSection, proxy_url: str) -> Terms:
 
 async def _converse[T](
     running: _Process,
-    terms: Terms,
+    settings: RemoteSettings,
     request: SourceRequest[T],
     on_progress: Callable[[int, int], None],
     outcome: str,
@@ -323,7 +323,7 @@ async def _converse[T](
     running.is_idle = False
 
     try:
-        process.stdin.writelines([*framed(encode(terms)), *framed(encode(request))])
+        process.stdin.writelines([*framed(encode(settings)), *framed(encode(request))])
         await process.stdin.drain()
 
         while True:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.imports.source_client import Remote, SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed, Retries
+from quorepo.rpc.edge.imports.source_common import RequestFailed, Retries
 from quorepo.storage.errors import NotFound
 
 _LISTED_MAX = 200_000
@@ -25,7 +25,7 @@ def other_refs_warning(
     """Returns a warning about the refs outside the prefixes `imported`; empty if there are none."""
     try:
         names = retries.run(lambda: client.other_names(remote, imported, _LISTED_MAX))
-    except Failed, NotFound, MemoryError:
+    except RequestFailed, NotFound, MemoryError:
         return "only branches, tags and notes are imported; the other refs could not be listed"
 
     parts = _counts(name for name in names if not name.endswith(b"^{}"))

@@ -85,7 +85,7 @@ class Operation:
     ctx: RequestContext | None = dataclasses.field(default_factory=current_request)  # that began it
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the operation has ended."""
         return self.state != "running"
 
@@ -99,7 +99,7 @@ class Operation:
 
     def stop(self, reason: QuorepoError | None = None) -> None:
         """Cancels the import, unless it has ended or its Raft entry is already proposed."""
-        if self.task is not None and not self.over and not self.proposed:
+        if self.task is not None and not self.is_finished and not self.proposed:
             self.error = reason
             self.task.cancel()
 
@@ -172,7 +172,7 @@ class Imports:
 
         made = await self._new.made_before(path, origin)
         known = self._repeated(name, origin)  # another retry may have begun it meanwhile
-        if known is not None and not known.over:
+        if known is not None and not known.is_finished:
             return known
 
         self._forget()
@@ -193,7 +193,7 @@ class Imports:
     def _check_capacity(self, operation: Operation) -> None:
         """Raises Unavailable or StorageFull unless this node can run one more import."""
         self._new.check_space()
-        running = [o.share_of for o in self._operations.values() if not o.over]
+        running = [o.share_of for o in self._operations.values() if not o.is_finished]
         if not has_capacity(self._config.concurrent_max, running, operation.share_of):
             raise Unavailable(
                 f"this node runs {len(running)} imports already (imports.concurrent_max)",
@@ -256,9 +256,9 @@ class Imports:
         self._forget()
         return [o for o in self._operations.values() if self._is_shown(o, identity)]
 
-    def under_way(self) -> list[Operation]:
+    def unfinished(self) -> list[Operation]:
         """Returns the running imports of all users."""
-        return [o for o in self._operations.values() if not o.over]
+        return [o for o in self._operations.values() if not o.is_finished]
 
     async def cancel(self, name: str, identity: Identity, why: str = "") -> Operation:
         """Cancels an import unless it has ended or its Raft entry is proposed, waits for its end,
@@ -271,7 +271,7 @@ class Imports:
 
     async def wait(self, operation: Operation, timeout_s: float | None) -> None:
         """Waits until the operation has ended, at most for `timeout_s`."""
-        if operation.task is not None and not operation.over:
+        if operation.task is not None and not operation.is_finished:
             await asyncio.wait({operation.task}, timeout=timeout_s)
 
     def _is_shown(self, operation: Operation, identity: Identity) -> bool:
@@ -411,13 +411,13 @@ class Imports:
         self._count()
 
     def _count(self) -> None:
-        self.running = sum(not o.over for o in self._operations.values())
+        self.running = sum(not o.is_finished for o in self._operations.values())
         self._metrics.imports_running.set(self.running)
 
     def _forget(self) -> None:
         """Drops the imports that ended long ago, and the oldest ended ones if too many are kept."""
         before = time.monotonic() - self._config.kept_s
-        over = [o for o in self._operations.values() if o.over]
+        over = [o for o in self._operations.values() if o.is_finished]
         too_many = max(0, len(self._operations) - self._config.kept_max + 1)
         for position, operation in enumerate(over):
             if operation.ended_at < before or position < too_many:

@@ -124,7 +124,7 @@ class _Rest:
     end_ms: int = 0
     _files: list[LfsFile] = dataclasses.field(default_factory=list)
 
-    async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
+    async def find_files(self, verified: Verified, tips: Sequence[bytes]) -> bool:
         """Returns whether the fork needs an expiry, or LFS files that the source has."""
         parts = self.parts
         if not verified.lacks_lfs_pointers:

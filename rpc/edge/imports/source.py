@@ -21,7 +21,13 @@ from urllib.parse import urlsplit
 
 from quorepo.rpc.edge.imports.other_refs import other_refs_warning
 from quorepo.rpc.edge.imports.source_client import SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed, Retries, Tally, connections, report
+from quorepo.rpc.edge.imports.source_common import (
+    ByteCounter,
+    RequestFailed,
+    Retries,
+    connections,
+    report,
+)
 from quorepo.rpc.edge.imports.source_lfs import find_missing_files, transfer_files
 from quorepo.rpc.edge.imports.source_messages import (
     AnyReport,
@@ -30,12 +36,12 @@ from quorepo.rpc.edge.imports.source_messages import (
     FetchAll,
     FetchChosen,
     Fetched,
-    FindLackedLfs,
+    FindMissingLfs,
     ListForPush,
     ProgressReport,
+    RemoteSettings,
     ResultReport,
     SendPush,
-    Terms,
     TransferLfs,
 )
 from quorepo.rpc.edge.imports.source_push import list_for_push, send_push
@@ -61,16 +67,16 @@ _PACK_HEADER = struct.Struct(">4sLL")
 class _PackFile:
     """Writes a fetched pack to a file, and reads the object count from its header on the way."""
 
-    def __init__(self, path: Path, tally: Tally) -> None:
+    def __init__(self, path: Path, counter: ByteCounter) -> None:
         self._file = open(path, "wb", buffering=1024 * 1024)  # noqa: SIM115 - closed by `close`
-        self._tally = tally
+        self._counter = counter
         self._start = b""
 
     def write(self, data: bytes) -> int:
         if len(self._start) < _PACK_HEADER.size:
             self._start += data[: _PACK_HEADER.size - len(self._start)]
             if len(self._start) == _PACK_HEADER.size:
-                _magic, _version, self._tally.objects = _PACK_HEADER.unpack(self._start)
+                _magic, _version, self._counter.objects = _PACK_HEADER.unpack(self._start)
         return self._file.write(data)
 
     def close(self) -> None:
@@ -93,54 +99,60 @@ def main() -> int:
             send_message(answers, message)
 
     while True:
-        terms, request = read_body(requests), read_body(requests)
-        if terms is None or request is None:
+        settings, request = read_body(requests), read_body(requests)
+        if settings is None or request is None:
             return 0
-        _serve(decode(terms, Terms), decode(request, AnyRequest), send)
+        _serve(decode(settings, RemoteSettings), decode(request, AnyRequest), send)
 
 
-def _serve(terms: Terms, request: AnyRequest, send: Callable[[AnyReport], None]) -> None:
+def _serve(
+    settings: RemoteSettings, request: AnyRequest, send: Callable[[AnyReport], None]
+) -> None:
     """Runs one request under the memory limit, and reports how it ended."""
-    _limit_memory(terms.memory_bytes_max)
-    logger.debug("import begins", extra=fields(host=urlsplit(terms.url).hostname))
+    _limit_memory(settings.memory_bytes_max)
+    logger.debug("import begins", extra=fields(host=urlsplit(settings.url).hostname))
 
     try:
-        result = encode_in_child(_run(terms, request, send))
+        result = encode_in_child(_run(settings, request, send))
         send(ResultReport(result))
-    except Failed as error:
-        send(report(terms, error))
+    except RequestFailed as error:
+        send(report(settings, error))
     except NotFound as error:  # a ref has moved since the listing
-        send(report(terms, Failed("SourceDown", f"the source says: {error.message}")))
+        send(report(settings, RequestFailed("SourceDown", f"the source says: {error.message}")))
     except MemoryError:
         words = (
             "what the source sends before its pack needs more memory than "
-            f"imports.memory_bytes_max ({terms.memory_bytes_max} bytes)"
+            f"imports.memory_bytes_max ({settings.memory_bytes_max} bytes)"
         )
         send(FailureReport("LimitExceeded", words, "imports.memory_bytes_max"))
 
 
-def _run(terms: Terms, request: AnyRequest, send: Callable[[ProgressReport], None]) -> object:
+def _run(
+    settings: RemoteSettings, request: AnyRequest, send: Callable[[ProgressReport], None]
+) -> object:
     match request:
         case FetchAll() | FetchChosen():
-            return _fetch(terms, request, send)
+            return _fetch(settings, request, send)
         case ListForPush():
-            return list_for_push(terms)
+            return list_for_push(settings)
         case SendPush():
-            return send_push(terms, request)
-        case FindLackedLfs():
-            return find_missing_files(terms, request)
+            return send_push(settings, request)
+        case FindMissingLfs():
+            return find_missing_files(settings, request)
         case TransferLfs():
-            return transfer_files(terms, request, send)
+            return transfer_files(settings, request, send)
 
 
 def _fetch(
-    terms: Terms, request: FetchAll | FetchChosen, send: Callable[[ProgressReport], None]
+    settings: RemoteSettings,
+    request: FetchAll | FetchChosen,
+    send: Callable[[ProgressReport], None],
 ) -> Fetched:
     """Lists the source's refs, and fetches the wanted ones into the request's pack file."""
-    tally = Tally(terms.bytes_max, send)
-    manager = connections(terms)
-    client = SourceClient(manager, terms, tally)
-    retries = Retries.of(terms, is_mirror=isinstance(request, FetchChosen))
+    counter = ByteCounter(settings.bytes_max, send)
+    manager = connections(settings)
+    client = SourceClient(manager, settings, counter)
+    retries = Retries.of(settings, is_mirror=isinstance(request, FetchChosen))
 
     remote = retries.run(client.discover)
     head, shown = retries.run(lambda: client.listing(remote, _starts(request)))
@@ -154,25 +166,28 @@ def _fetch(
 
     def download() -> None:
         """Starts the file over, because git's protocol cannot resume a pack."""
-        with client.translated(), contextlib.closing(_PackFile(request.pack, tally)) as pack:
+        with (
+            client.converting_errors(),
+            contextlib.closing(_PackFile(request.pack, counter)) as pack,
+        ):
             if wants:
-                with tally.attempt():
+                with counter.attempt():
                     client.fetch(remote, wants, haves, pack.write, options)
 
     retries.run(download)
 
     warning = ""
     if isinstance(request, FetchAll):
-        # Without the tally, so that refs which stay behind cannot exceed imports.bytes_max.
-        warning = other_refs_warning(SourceClient(manager, terms), remote, _IMPORTED, retries)
+        # Without the counter, so that refs which stay behind cannot exceed imports.bytes_max.
+        warning = other_refs_warning(SourceClient(manager, settings), remote, _IMPORTED, retries)
 
     return Fetched(
         object_format=remote.object_format,
         refs=sorted(refs.items()),
         head=head or b"",
         head_id=shown.get(b"HEAD"),
-        objects=tally.objects,
-        received=tally.received,
+        objects=counter.objects,
+        received=counter.received,
         warning=warning,
     )
 
@@ -185,11 +200,11 @@ def _starts(request: FetchAll | FetchChosen) -> tuple[bytes, ...]:
 
 
 def _choose(refs: Mapping[bytes, bytes], request: FetchAll | FetchChosen) -> dict[bytes, bytes]:
-    """An import's or a mirror's refs. Raises Failed: too many, or none for an import."""
+    """An import's or a mirror's refs. Raises RequestFailed: too many, or none for an import."""
     starts = _starts(request)
     chosen = {n: o for n, o in refs.items() if n.startswith(starts) and not n.endswith(b"^{}")}
     if len(chosen) > request.refs_max:
-        raise Failed(
+        raise RequestFailed(
             "LimitExceeded",
             f"the source has {len(chosen)} branches and tags, limits.refs_per_push_max is "
             f"{request.refs_max}",
@@ -197,7 +212,9 @@ def _choose(refs: Mapping[bytes, bytes], request: FetchAll | FetchChosen) -> dic
         )
     has_history = any(name.startswith(_PREFIXES) for name in chosen)
     if not has_history and refs.get(b"HEAD") and isinstance(request, FetchAll):
-        raise Failed("SourceFailed", "the source has a commit at HEAD, but no branch and no tag")
+        raise RequestFailed(
+            "SourceFailed", "the source has a commit at HEAD, but no branch and no tag"
+        )
     return chosen
 
 

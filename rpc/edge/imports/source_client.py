@@ -23,13 +23,13 @@ from quorepo.rpc.edge.imports import source_lfs
 from quorepo.rpc.edge.imports.source_common import (
     AS_GIT,
     AS_GIT_LFS,
-    Failed,
-    Tally,
+    ByteCounter,
+    RequestFailed,
     failure_of,
     in_one_line,
     refusal,
 )
-from quorepo.rpc.edge.imports.source_messages import Terms
+from quorepo.rpc.edge.imports.source_messages import RemoteSettings
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH
@@ -66,27 +66,28 @@ class Remote:
 class SourceClient:
     """A smart HTTP client for one remote repository and one credential.
 
-    Its methods raise what `convert` makes of a Failed. A `tally` counts and limits all answers.
+    Its methods raise what `convert` returns for a RequestFailed. A `counter` counts and limits the
+    bytes of all responses.
     """
 
     def __init__(
         self,
         connections: urllib3.PoolManager,
-        terms: Terms,
-        tally: Tally | None = None,
+        settings: RemoteSettings,
+        counter: ByteCounter | None = None,
         service: str = _UPLOAD_PACK,
-        convert: Callable[[Failed], Exception] = lambda failed: failed,
+        convert: Callable[[RequestFailed], Exception] = lambda failed: failed,
     ) -> None:
-        self._connections, self._terms, self._tally = connections, terms, tally
-        self._host = urlsplit(terms.url).hostname or ""
+        self._connections, self._settings, self._counter = connections, settings, counter
+        self._host = urlsplit(settings.url).hostname or ""
         self._service, self._type = service, f"application/x-{service}-"
         self._convert = convert
         self.cancelled = threading.Event()
 
     def discover(self) -> Remote:
         """Gets the capabilities from info/refs, which also proves that the credential is valid."""
-        home, query = self._terms.url.rstrip("/"), f"/info/refs?service={self._service}"
-        with self.translated():
+        home, query = self._settings.url.rstrip("/"), f"/info/refs?service={self._service}"
+        with self.converting_errors():
             url, response = self._open_git(home + query, {}, is_v2=self._service == _UPLOAD_PACK)
             with response:
                 lines = [line.rstrip(b"\n") for line in self._packets(response, _LISTING_BYTES_MAX)]
@@ -109,7 +110,7 @@ class SourceClient:
         The names are unchecked. `NAME^{}` has the peeled value of a tag. In protocol 0, the values
         are as old as `remote`.
         """
-        with self.translated():
+        with self.converting_errors():
             if remote.advertised is not None:
                 return _parse_refs(remote.advertised, remote)
             arguments = [b"symrefs", b"peel"]
@@ -128,7 +129,7 @@ class SourceClient:
             others = (line for line in lines if not line.partition(b" ")[2].startswith(known))
             return list(_parse_refs(islice(others, count_max), remote)[1])
 
-        with self.translated():
+        with self.converting_errors():
             if remote.advertised is not None:
                 return names_in(remote.advertised)
             with self._post(remote, _command(remote, b"ls-refs", [])) as response:
@@ -160,13 +161,13 @@ class SourceClient:
         """
         has_pack, rest = False, [*_named(b"have", haves), b"done"]
         packets = self.exchange(remote, options, _named(b"want", wants), rest)
-        with self.translated(), contextlib.closing(packets):
+        with self.converting_errors(), contextlib.closing(packets):
             for packet in packets:
                 if packet.startswith(_PACK_BAND):
                     has_pack |= len(packet) > 1
                     write(packet[1:])
             if not has_pack:
-                raise Failed("SourceFailed", f"{self._host} has sent no pack")
+                raise RequestFailed("SourceFailed", f"{self._host} has sent no pack")
 
     def common(self, remote: Remote, tip: bytes, haves: Collection[bytes]) -> set[bytes]:
         """Returns the haves that the server acknowledges. It may leave out their ancestors.
@@ -214,8 +215,8 @@ class SourceClient:
             body = _lines([first, *wants[1:]]) + FLUSH + _lines(haves)
             body += FLUSH if haves and haves[-1] != b"done" else b""
         is_bare = bool(haves) and not (remote.is_v2 or b"side-band-64k" in remote.capabilities)
-        with self.translated(), self._post(remote, body) as response:
-            limit = self._terms.bytes_max, "imports.bytes_max"
+        with self.converting_errors(), self._post(remote, body) as response:
+            limit = self._settings.bytes_max, "imports.bytes_max"
             yield from self._packets(response, *limit, has_bare_pack=is_bare)
 
     def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> dict[bytes, dict[str, object]]:
@@ -226,10 +227,13 @@ class SourceClient:
         objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": "download", "transfers": ["basic"], "objects": objects}
         headers = {**AS_GIT_LFS, "Accept": source_lfs.TYPE, "Content-Type": source_lfs.TYPE}
-        url = source_lfs.batch_url(self._terms.url)
-        with self.translated(), self._open(url, headers, msgspec.json.encode(body))[1] as response:
+        url = source_lfs.batch_url(self._settings.url)
+        with (
+            self.converting_errors(),
+            self._open(url, headers, msgspec.json.encode(body))[1] as response,
+        ):
             found = source_lfs.objects_of(response).values()
-            return source_lfs.download_actions(self._terms, found)
+            return source_lfs.download_actions(self._settings, found)
 
     def _post(self, remote: Remote, body: bytes) -> urllib3.BaseHTTPResponse:
         return self.post(remote.url, body, len(body), is_v2=remote.is_v2)
@@ -239,7 +243,7 @@ class SourceClient:
     ) -> urllib3.BaseHTTPResponse:
         """POSTs a body to the repository's upload-pack or receive-pack service.
 
-        Use the answer within `translated`.
+        Use the answer within `converting_errors`.
         """
         headers = {"Content-Type": f"{self._type}request", "Accept": f"{self._type}result"}
         headers["Content-Length"] = str(size)
@@ -252,21 +256,23 @@ class SourceClient:
         url, response = self._open(url, AS_GIT | version | headers, body)
         if not response.headers.get("Content-Type", "").startswith(self._type):
             response.close()  # a maintenance page says nothing about the credential
-            raise Failed("SourceFailed", f"{self._host} speaks no smart HTTP there", is_page=True)
+            raise RequestFailed(
+                "SourceFailed", f"{self._host} speaks no smart HTTP there", is_page=True
+            )
         return url, response
 
     def _open(
         self, url: str, headers: dict[str, str], body: _Body = None
     ) -> tuple[str, urllib3.BaseHTTPResponse]:
-        """Follows redirects, and returns the last URL with its answer of status 200. Raises Failed.
+        """Follows redirects, and returns the last URL with its response of status 200.
 
-        The credential goes only to the origin of the repository's own URL.
+        The credential goes only to the origin of the repository's own URL. Raises RequestFailed.
         """
-        terms = self._terms
-        credential = terms.authorization
+        settings = self._settings
+        credential = settings.authorization
 
-        for _ in range(terms.redirects_max + 1):
-            is_home = source_lfs.origin_of(url) == source_lfs.origin_of(terms.url)
+        for _ in range(settings.redirects_max + 1):
+            is_home = source_lfs.origin_of(url) == source_lfs.origin_of(settings.url)
             response = self._connections.request(
                 "POST" if body else "GET",
                 url,
@@ -284,7 +290,7 @@ class SourceClient:
                         f"{self._host} redirects to {urlsplit(url).hostname}, which asks for an "
                         "authorization (401); the credential goes only to the URL's own origin"
                     )
-                    raise Failed("SourceFailed", words, status=403)
+                    raise RequestFailed("SourceFailed", words, status=403)
 
                 location = response.get_redirect_location()
                 if not location or isinstance(body, Iterator):  # a stream cannot be sent again
@@ -292,26 +298,26 @@ class SourceClient:
             url = urljoin(url, location)
 
         words = f"{self._host} redirects more often than imports.redirects_max allows"
-        raise Failed("LimitExceeded", words, "imports.redirects_max")
+        raise RequestFailed("LimitExceeded", words, "imports.redirects_max")
 
-    def _refusal(self, response: urllib3.BaseHTTPResponse, host: str) -> Failed:
-        verb = "refuses the" if self._terms.authorization else "asks for an"
+    def _refusal(self, response: urllib3.BaseHTTPResponse, host: str) -> RequestFailed:
+        verb = "refuses the" if self._settings.authorization else "asks for an"
         known = {401: f"{verb} authorization", 404: "has no git repository there"}
         if self._service != _UPLOAD_PACK:
             known |= {403: "refuses the push", 413: "takes no push of this size"}
         words = known.get(response.status, "")
-        return refusal(self._terms, response, host, words and f"{host} {words}")
+        return refusal(self._settings, response, host, words and f"{host} {words}")
 
     def _pieces(
         self, response: urllib3.BaseHTTPResponse, bytes_max: int, limit: str
     ) -> Iterator[bytes]:
         size = 0
         while not self.cancelled.is_set() and (piece := response.read1(_PIECE_BYTES)):
-            if self._tally:
-                self._tally.add(len(piece))
+            if self._counter:
+                self._counter.add(len(piece))
             elif (size := size + len(piece)) > bytes_max:
                 words = f"{self._host} sent more than {bytes_max} bytes ({limit})"
-                raise Failed("LimitExceeded", words, limit)
+                raise RequestFailed("LimitExceeded", words, limit)
             yield piece
 
     def _packets(
@@ -342,29 +348,29 @@ class SourceClient:
                 if isinstance(packet, Marker):
                     continue
                 if packet.startswith((b"ERR ", b"\3")):
-                    said = in_one_line(self._terms, packet.removeprefix(b"ERR "))
+                    said = in_one_line(self._settings, packet.removeprefix(b"ERR "))
                     if "not our ref" in said:
                         raise NotFound(said)
-                    raise Failed("SourceFailed", f"{self._host} says: {said}", status=200)
+                    raise RequestFailed("SourceFailed", f"{self._host} says: {said}", status=200)
                 yield packet
         if reader.pending_bytes or not is_whole:
-            raise Failed(
+            raise RequestFailed(
                 "SourceDown", f"{self._host} closed the connection before its answer ended"
             )
 
     @contextlib.contextmanager
-    def translated(self) -> Iterator[None]:
-        """Converts the block's network and parsing errors to `Failed`, and raises each `Failed`
-        through the client's `convert` function.
+    def converting_errors(self) -> Iterator[None]:
+        """Converts the block's network and parsing errors to `RequestFailed`, and raises each
+        `RequestFailed` through the client's `convert` function.
         """
         try:
             yield
-        except Failed as error:
+        except RequestFailed as error:
             failed = error
         except (HTTPError, OSError) as error:
-            failed = failure_of(error, self._host, self._terms.idle_timeout_s)
+            failed = failure_of(error, self._host, self._settings.idle_timeout_s)
         except InvalidArgument, ValueError, msgspec.MsgspecError, RecursionError:
-            failed = Failed("SourceFailed", f"the answer of {self._host} is malformed")
+            failed = RequestFailed("SourceFailed", f"the answer of {self._host} is malformed")
         else:
             return
         raise self._convert(failed)

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.imports.source_messages import (
     FailureKind,
     FailureReport,
     ProgressReport,
-    Terms,
+    RemoteSettings,
 )
 from quorepo.storage.workers.job_frames import valid_text
 from quorepo.version import __version__
@@ -48,7 +48,7 @@ _PAUSE_S = 60.0  # after a 429 that names no time; also the longest pause within
 _MIRROR_PAUSE_S_MAX = 2.0  # what a busy quorepo asks for
 
 
-class Failed(Exception):
+class RequestFailed(Exception):
     """Raised when a request to another server fails. `report` converts it to a `FailureReport`."""
 
     def __init__(
@@ -91,18 +91,18 @@ class Retries:
     after_timeouts: bool = False
 
     @classmethod
-    def of(cls, terms: Terms, *, is_mirror: bool, is_lfs: bool = False) -> Retries:
+    def of(cls, settings: RemoteSettings, *, is_mirror: bool, is_lfs: bool = False) -> Retries:
         """Returns the retry policy of an import or a mirror.
 
         Mirrors give up early, because readers may be waiting, and another run follows.
         """
         if is_mirror:
-            return cls(_RETRIES, terms.first_retry_s, _MIRROR_PAUSE_S_MAX)
+            return cls(_RETRIES, settings.first_retry_s, _MIRROR_PAUSE_S_MAX)
         if is_lfs:
-            return cls(_IMPORT_LFS_RETRIES, terms.first_retry_s, _PAUSE_S, after_timeouts=True)
-        return cls(_RETRIES, terms.first_retry_s, _PAUSE_S)
+            return cls(_IMPORT_LFS_RETRIES, settings.first_retry_s, _PAUSE_S, after_timeouts=True)
+        return cls(_RETRIES, settings.first_retry_s, _PAUSE_S)
 
-    def covers(self, failed: Failed) -> bool:
+    def covers(self, failed: RequestFailed) -> bool:
         """Returns whether a failure is worth a retry."""
         if failed.is_timeout:
             return self.after_timeouts
@@ -114,12 +114,12 @@ class Retries:
         return max(backoff_s, retry_after_s)
 
     def run[T](self, request: Callable[[], T]) -> T:
-        """Calls an idempotent `request` until it succeeds. Raises its last Failed."""
+        """Calls an idempotent `request` until it succeeds. Raises its last RequestFailed."""
         retried = 0
         while True:
             try:
                 return request()
-            except Failed as failed:
+            except RequestFailed as failed:
                 if retried == self.count or not self.covers(failed):
                     raise
                 time.sleep(self.pause_s(retried, failed.retry_after_s))
@@ -135,7 +135,7 @@ def _pause_s(response: urllib3.BaseHTTPResponse) -> float:
     return retry_after_s(response.headers) or (_PAUSE_S if response.status == 429 else 0.0)
 
 
-class Tally:
+class ByteCounter:
     """Counts and limits the bytes that an import receives, and reports progress to the parent."""
 
     def __init__(self, bytes_max: int, send: Callable[[ProgressReport], None]) -> None:
@@ -152,15 +152,18 @@ class Tally:
         before = self.received
         try:
             yield
-        except Failed:
+        except RequestFailed:
             self._discarded += self.received - before
             raise
 
     def add(self, count: int) -> None:
-        """Counts received bytes and reports progress. Raises Failed above imports.bytes_max."""
+        """Counts received bytes and reports progress.
+
+        Raises RequestFailed above imports.bytes_max.
+        """
         self.received += count
         if self.received - self._discarded > self._bytes_max:
-            raise Failed(
+            raise RequestFailed(
                 "LimitExceeded",
                 f"the source sent more than imports.bytes_max ({self._bytes_max} bytes)",
                 "imports.bytes_max",
@@ -170,48 +173,52 @@ class Tally:
             self._send(ProgressReport(self.received, self.objects))
 
 
-def connections(terms: Terms) -> urllib3.PoolManager:
+def connections(settings: RemoteSettings) -> urllib3.PoolManager:
     """Returns a connection pool that enforces the address and TLS settings of `[imports]`."""
     return pool_manager(
-        allow_http=terms.allow_http,
-        allow_private=terms.allow_private,
-        redirects_max=terms.redirects_max,
-        idle_timeout_s=terms.idle_timeout_s,
-        ca_file=terms.ca_file,
-        proxy_url=terms.proxy_url,
+        allow_http=settings.allow_http,
+        allow_private=settings.allow_private,
+        redirects_max=settings.redirects_max,
+        idle_timeout_s=settings.idle_timeout_s,
+        ca_file=settings.ca_file,
+        proxy_url=settings.proxy_url,
     )
 
 
-def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Failed:
-    """Converts an error of urllib3 into a Failed that names its cause."""
+def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> RequestFailed:
+    """Converts an error of urllib3 into a RequestFailed that names its cause."""
     for seen in _wrapped(error):
         if isinstance(seen, AddressRefused):
-            return Failed("SourceNotAllowed", f"{seen}, which is not public")
+            return RequestFailed("SourceNotAllowed", f"{seen}, which is not public")
         if isinstance(seen, ProxyFailed):
-            return Failed("ProxyFailed", str(seen))
+            return RequestFailed("ProxyFailed", str(seen))
         if isinstance(seen, URLSchemeUnknown):
-            return Failed("SourceNotAllowed", f"{host} redirects to a scheme that is not allowed")
+            return RequestFailed(
+                "SourceNotAllowed", f"{host} redirects to a scheme that is not allowed"
+            )
         if isinstance(seen, MaxRetryError) and "redirect" in str(seen.reason):
-            return Failed(
+            return RequestFailed(
                 "LimitExceeded",
                 f"{host} redirects more often than imports.redirects_max allows",
                 "imports.redirects_max",
             )
         if isinstance(seen, TimeoutError):
             words = f"{host} sent nothing for {idle_timeout_s:g} s (imports.idle_timeout_s)"
-            failed = Failed("Unreachable", words)
+            failed = RequestFailed("Unreachable", words)
             failed.is_timeout = True
             return failed
         if isinstance(seen, ssl.SSLCertVerificationError):
             words = f"the certificate of {host} is not trusted: {seen.verify_message}"
-            return Failed("SourceFailed", f"{words}; imports.ca_file may name other CAs")
+            return RequestFailed("SourceFailed", f"{words}; imports.ca_file may name other CAs")
         # urllib3 finds the end of a truncated chunked body when it parses the next chunk's size.
         is_truncated = isinstance(error, ProtocolError) and isinstance(seen, ValueError)
         if is_truncated or isinstance(seen, IncompleteRead | RemoteDisconnected | ssl.SSLEOFError):
-            return Failed("SourceDown", f"{host} closed the connection before its answer ended")
+            return RequestFailed(
+                "SourceDown", f"{host} closed the connection before its answer ended"
+            )
         if isinstance(seen, OSError) and seen.strerror:
-            return Failed(_kind_of(seen), f"{host} can't be reached: {seen.strerror}")
-    return Failed(_kind_of(seen), f"{host}: {short(seen)}")
+            return RequestFailed(_kind_of(seen), f"{host} can't be reached: {seen.strerror}")
+    return RequestFailed(_kind_of(seen), f"{host}: {short(seen)}")
 
 
 def _kind_of(error: BaseException) -> FailureKind:
@@ -223,28 +230,34 @@ def _kind_of(error: BaseException) -> FailureKind:
 
 
 def refusal(
-    terms: Terms,
+    settings: RemoteSettings,
     response: urllib3.BaseHTTPResponse,
     host: str,
     words: str = "",
     *,
     may_quote: bool = True,
-) -> Failed:
-    """Converts an HTTP error response into a Failed. `words` replace the default message."""
+) -> RequestFailed:
+    """Converts an HTTP error response into a RequestFailed. `words` replace the default message."""
     status, wait_s = response.status, _pause_s(response)
-    if status == 407 and terms.proxy_url:
-        return Failed("ProxyFailed", "the proxy (node.proxy_url) wants another password (407)")
+    if status == 407 and settings.proxy_url:
+        return RequestFailed(
+            "ProxyFailed", "the proxy (node.proxy_url) wants another password (407)"
+        )
     if status == 429:
         words = f"{host} gets too many requests"
     general = "is down or has a fault" if status >= 500 else "refuses the request"
     message = f"{words or f'{host} {general}'} ({status})"
     if wait_s:
         message += f", and needs a pause of {wait_s:.0f} s"
-    if may_quote and status in _EXPLAINED and (said := in_one_line(terms, _explanation(response))):
+    if (
+        may_quote
+        and status in _EXPLAINED
+        and (said := in_one_line(settings, _explanation(response)))
+    ):
         message += f": {said}"
     is_down = wait_s or status >= 500 or is_transient_status(status)
     kind: FailureKind = "SourceDown" if is_down else "SourceFailed"
-    failed = Failed(kind, message, status=status, wait_s=wait_s)
+    failed = RequestFailed(kind, message, status=status, wait_s=wait_s)
     failed.retry_after_s = retry_after_s(response.headers)
     return failed
 
@@ -260,9 +273,9 @@ def _explanation(response: urllib3.BaseHTTPResponse) -> bytes:
     return b""
 
 
-def in_one_line(terms: Terms, text: bytes) -> str:
+def in_one_line(settings: RemoteSettings, text: bytes) -> str:
     """Turns a remote server's message into one short printable line, without the credential."""
-    said = without_credential(terms, text.decode(errors="replace"))
+    said = without_credential(settings, text.decode(errors="replace"))
     line = " ".join(re.sub(r"(?m)^error:", "", said).split())
     if len(line) > _CHARACTERS_SHOWN:
         line = line[:_CHARACTERS_SHOWN].rsplit(" ", 1)[0] + " …"
@@ -279,9 +292,9 @@ def _wrapped(error: BaseException) -> Iterator[BaseException]:
         seen = inner or seen.__cause__ or seen.__context__
 
 
-def without_credential(terms: Terms, text: str) -> str:
+def without_credential(settings: RemoteSettings, text: str) -> str:
     """Masks the credential in a server's message, which is stored and logged."""
-    for secret in terms.authorization.split()[-1:]:
+    for secret in settings.authorization.split()[-1:]:
         text = text.replace(secret, "***")
         with contextlib.suppress(ValueError):  # only HTTP Basic decodes
             for part in base64.b64decode(secret, validate=True).decode().split(":", 1):
@@ -289,13 +302,13 @@ def without_credential(terms: Terms, text: str) -> str:
     return text
 
 
-def report(terms: Terms, error: Failed) -> FailureReport:
+def report(settings: RemoteSettings, error: RequestFailed) -> FailureReport:
     """Converts a failed request to another server into the report for the parent process, with the
     credential masked.
     """
     return FailureReport(
         kind=error.kind,
-        message=valid_text(without_credential(terms, str(error))),
+        message=valid_text(without_credential(settings, str(error))),
         limit=error.limit,
         status=error.status,
         wait_s=error.wait_s,

@@ -26,9 +26,9 @@ from urllib3.util import parse_url
 from quorepo.rpc.common.retry_after import retry_after_s
 from quorepo.rpc.edge.imports.source_common import (
     AS_GIT_LFS,
-    Failed,
+    ByteCounter,
+    RequestFailed,
     Retries,
-    Tally,
     connections,
     failure_of,
     in_one_line,
@@ -37,12 +37,12 @@ from quorepo.rpc.edge.imports.source_common import (
     report,
 )
 from quorepo.rpc.edge.imports.source_messages import (
-    FindLackedLfs,
+    FindMissingLfs,
     LfsReason,
     LfsTransferred,
     LocalLfsFile,
     ProgressReport,
-    Terms,
+    RemoteSettings,
     TransferLfs,
     api_url,
 )
@@ -92,11 +92,11 @@ class _Answer(msgspec.Struct):
     objects: list[_Object]
 
 
-class _LinkRefused(Failed):
+class _LinkRefused(RequestFailed):
     """Raised for a status that an expired link may get, so that only a new link can tell."""
 
 
-class _FileRefused(Failed):
+class _FileRefused(RequestFailed):
     """Raised when a batch's answer has no download link for a file, or the content is wrong."""
 
     def __init__(self, reason: LfsReason) -> None:
@@ -105,22 +105,22 @@ class _FileRefused(Failed):
 
 
 def transfer_files(
-    terms: Terms, request: TransferLfs, send: Callable[[ProgressReport], None]
+    settings: RemoteSettings, request: TransferLfs, send: Callable[[ProgressReport], None]
 ) -> LfsTransferred:
     """Downloads or uploads the request's LFS files.
 
     A download's failures are part of the result, so that the files that came are kept. An upload
-    raises Failed.
+    raises RequestFailed.
     """
-    tally = Tally(sys.maxsize, send)
-    batch = _Batch(terms, request, tally)
+    counter = ByteCounter(sys.maxsize, send)
+    batch = _Batch(settings, request, counter)
     threading.stack_size(_STACK_BYTES)
     threads = ThreadPoolExecutor(_THREADS)
 
     failure = None
     try:
         batch.run(threads)
-    except Failed as failed:
+    except RequestFailed as failed:
         failure = failed
     finally:
         threads.shutdown(wait=False, cancel_futures=True)
@@ -128,10 +128,10 @@ def transfer_files(
     if request.is_upload and (failed_upload := failure or next(iter(batch.failed.values()), None)):
         raise failed_upload
     reasons = [_reason(batch.failed.get(file)) for file in request.files]
-    return LfsTransferred(reasons, tally.received, report(terms, failure) if failure else None)
+    return LfsTransferred(reasons, counter.received, report(settings, failure) if failure else None)
 
 
-def _reason(failed: Failed | None) -> LfsReason:
+def _reason(failed: RequestFailed | None) -> LfsReason:
     if failed is None:
         return LfsReason()
     if isinstance(failed, _FileRefused):
@@ -140,13 +140,13 @@ def _reason(failed: Failed | None) -> LfsReason:
     return LfsReason(str(failed), is_gone, is_gone, failed.is_transient)
 
 
-def find_missing_files(terms: Terms, request: FindLackedLfs) -> list[bytes]:
-    """Returns the ids of the files that the server lacks. Raises Failed.
+def find_missing_files(settings: RemoteSettings, request: FindMissingLfs) -> list[bytes]:
+    """Returns the ids of the files that the server lacks. Raises RequestFailed.
 
     It offers uploads, because some servers give a link for any download.
     """
     offer = TransferLfs([], is_mirror=True, is_upload=True)
-    batch = _Batch(terms, offer, Tally(0, lambda _: None))
+    batch = _Batch(settings, offer, ByteCounter(0, lambda _: None))
     found = batch.ask(request.files)
     return [oid for oid, _ in request.files if not _is_stored(found.get(oid.hex()))]
 
@@ -156,43 +156,51 @@ def _is_stored(found: _Object | None) -> bool:
     return not (found is None or found.error or found.offered.upload)
 
 
-def _check_outage(terms: Terms, found: _Object | None) -> None:
-    """Raises a transient Failed if a batch's answer reports an outage for this file."""
+def _check_outage(settings: RemoteSettings, found: _Object | None) -> None:
+    """Raises a transient RequestFailed if a batch's answer reports an outage for this file."""
     if found and found.error and is_transient_status(found.error.code):
-        words = f"{parse_url(terms.url).host} has a fault at an LFS file"
+        words = f"{parse_url(settings.url).host} has a fault at an LFS file"
         code = max(found.error.code, 500)  # one file's 429 says nothing about the credential
-        raise Failed("SourceDown", f"{words} {_describe(terms, found.error)}", status=code)
+        raise RequestFailed(
+            "SourceDown", f"{words} {_describe(settings, found.error)}", status=code
+        )
 
 
-def _describe(terms: Terms, problem: _Problem) -> str:
-    said = in_one_line(terms, str(problem.message or "").encode())
+def _describe(settings: RemoteSettings, problem: _Problem) -> str:
+    said = in_one_line(settings, str(problem.message or "").encode())
     return f"({problem.code}): {said}" if said else f"({problem.code})"
 
 
 class _Batch:
     """Sends LFS batch requests to another server, and transfers their files."""
 
-    def __init__(self, terms: Terms, request: TransferLfs, tally: Tally) -> None:
-        self._terms = terms
+    def __init__(
+        self, settings: RemoteSettings, request: TransferLfs, counter: ByteCounter
+    ) -> None:
+        self._settings = settings
         self._request = request
-        self._tally = tally
-        self._lock = threading.Lock()  # of the tally, which writes frames
-        self._retries = Retries.of(terms, is_mirror=request.is_mirror, is_lfs=True)
+        self._counter = counter
+        self._lock = threading.Lock()  # of the counter, which writes frames
+        self._retries = Retries.of(settings, is_mirror=request.is_mirror, is_lfs=True)
         # urllib3 would otherwise act on `Retry-After` by itself.
         self._redirects = urllib3.Retry(
-            total=None, connect=0, read=0, other=0, redirect=terms.redirects_max,
+            total=None, connect=0, read=0, other=0, redirect=settings.redirects_max,
             respect_retry_after_header=False,
         )  # fmt: skip
-        self._host = str(parse_url(terms.url).host)
-        self._halt: Failed | None = None  # the rest of the round fails with it, without a request
+        self._host = str(parse_url(settings.url).host)
+        self._halt: RequestFailed | None = (
+            None  # the rest of the round fails with it, without a request
+        )
         self._challenged: set[str] = set()  # the starts of links that have asked for a credential
         # The last failure of each file that has not been transferred.
-        self.failed = dict.fromkeys(request.files, Failed("SourceFailed", "it was not tried"))
+        self.failed = dict.fromkeys(
+            request.files, RequestFailed("SourceFailed", "it was not tried")
+        )
 
     def run(self, threads: ThreadPoolExecutor) -> None:
         """Transfers the files, and leaves the failures of single files in `failed`.
 
-        Raises Failed for a cause that the next batch would meet too.
+        Raises RequestFailed for a cause that the next batch would meet too.
         """
         pending = list(self.failed)
         retried = 0
@@ -241,20 +249,20 @@ class _Batch:
             raise failed
         return None in outcomes
 
-    def _ends_batch(self, failed: Failed) -> bool:
+    def _ends_batch(self, failed: RequestFailed) -> bool:
         """Returns whether a file's failure is a long pause, or one like a forbidden address."""
         is_of_one_file = isinstance(failed, _FileRefused) or failed.status or failed.is_transient
         return failed.wait_s > self._retries.wait_s_max or not is_of_one_file
 
-    def _try(self, found: _Object | None, file: LocalLfsFile) -> Failed | None:
+    def _try(self, found: _Object | None, file: LocalLfsFile) -> RequestFailed | None:
         if self._halt:
             return self._halt
         move = self._put if self._request.is_upload else self._get
         try:
             with self._translating_errors():
-                _check_outage(self._terms, found)
+                _check_outage(self._settings, found)
                 move(found, file)
-        except Failed as failed:
+        except RequestFailed as failed:
             # Each further file would wait as long, or count as one more failed login.
             if failed.wait_s or failed.is_timeout or failed.status == 401:
                 self._halt = failed
@@ -263,51 +271,55 @@ class _Batch:
 
     @contextlib.contextmanager
     def _translating_errors(self) -> Iterator[None]:
-        """Raises Failed for an error of the network, of a link or of the server's answer."""
+        """Raises RequestFailed for an error of the network, of a link or of the server's answer."""
         try:
             yield
         except URLSchemeUnknown:
-            raise Failed(
+            raise RequestFailed(
                 "SourceNotAllowed", "an LFS link has a scheme that is not allowed"
             ) from None
         except msgspec.MsgspecError, ValueError, RecursionError:  # whose words may quote a link
-            raise Failed("SourceFailed", f"the LFS answer of {self._host} is malformed") from None
+            raise RequestFailed(
+                "SourceFailed", f"the LFS answer of {self._host} is malformed"
+            ) from None
         except (HTTPError, OSError) as error:
-            raise failure_of(error, "the source's LFS server", self._terms.idle_timeout_s) from None
+            raise failure_of(
+                error, "the source's LFS server", self._settings.idle_timeout_s
+            ) from None
 
     def ask(self, files: Iterable[tuple[bytes, int]]) -> dict[str, _Object]:
-        """Sends a batch request for these ids and sizes, with retries. Raises Failed."""
+        """Sends a batch request for these ids and sizes, with retries. Raises RequestFailed."""
         operation = "upload" if self._request.is_upload else "download"
         objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": operation, "transfers": ["basic"], "objects": objects}
         return self._retries.run(lambda: self._ask_once(msgspec.json.encode(body)))
 
     def _ask_once(self, body: bytes) -> dict[str, _Object]:
-        url = batch_url(self._terms.url)
-        headers = _with_credential(self._terms, {"Accept": TYPE, "Content-Type": TYPE})
+        url = batch_url(self._settings.url)
+        headers = _with_credential(self._settings, {"Accept": TYPE, "Content-Type": TYPE})
         with self._translating_errors(), self._open("POST", url, headers, body) as response:
             status = response.status
             is_page = status == 200 and "text/html" in response.headers.get("Content-Type", "")
             if status != 200 or is_page:
                 verb = "refuses" if status in (401, 403) else "serves no"
                 words = "" if is_transient_status(status) else f"{self._host} {verb} LFS there"
-                failed = refusal(self._terms, response, self._host, words)
+                failed = refusal(self._settings, response, self._host, words)
                 if not retry_after_s(response.headers):
                     failed.serves_no_lfs = is_page or status in _NOT_SERVED
                 raise failed
             return objects_of(response)
 
     def _get(self, found: _Object | None, file: LocalLfsFile) -> None:
-        """Downloads one file. Raises Failed."""
+        """Downloads one file. Raises RequestFailed."""
         link = found and found.offered.download
         if not (found and link):
             problem = found.error if found and found.error else _Problem(404)
             verb = "lacks" if problem.code in _GONE else "refuses"
             is_lacked = bool(found and found.error) and problem.code in _GONE
-            words = f"the source {verb} a file {_describe(self._terms, problem)}"
+            words = f"the source {verb} a file {_describe(self._settings, problem)}"
             raise _FileRefused(LfsReason(words, problem.code in _NOT_SERVED, is_lacked))
 
-        headers = _own_headers(self._terms, link)
+        headers = _own_headers(self._settings, link)
         with self._follow("GET", found, link, headers) as response, open(file.path, "wb") as target:
             if response.status != 200:
                 raise self._link_refusal(response, link, "a download failed")
@@ -317,18 +329,20 @@ class _Batch:
                     raise _FileRefused(LfsReason(words))
                 target.write(piece)
                 with self._lock:
-                    self._tally.add(len(piece))
+                    self._counter.add(len(piece))
 
             # Without a length, the end of a lost connection looks like the end of the file.
             if target.tell() < file.size and response.length_remaining is None:
                 words = "the source sends fewer bytes than a pointer says"
-                raise Failed("SourceDown", words, status=200)
+                raise RequestFailed("SourceDown", words, status=200)
 
     def _put(self, found: _Object | None, file: LocalLfsFile) -> None:
-        """Uploads a file. No link means that the server has it already. Raises Failed."""
+        """Uploads a file. No link means that the server has it already. Raises RequestFailed."""
         if found is None or found.error:
-            cause = _describe(self._terms, found.error) if found and found.error else "(no answer)"
-            raise Failed("SourceFailed", f"{self._host} refuses an LFS file {cause}")
+            cause = (
+                _describe(self._settings, found.error) if found and found.error else "(no answer)"
+            )
+            raise RequestFailed("SourceFailed", f"{self._host} refuses an LFS file {cause}")
         upload, verify = found.offered.upload, found.offered.verify
         if not upload:
             return
@@ -337,7 +351,9 @@ class _Batch:
             kind = "application/octet-stream"
             is_sure = self._deliver("PUT", found, upload, kind, content, file.size)
         if not (is_sure or _is_stored(self.ask([(file.oid, file.size)]).get(found.oid))):
-            raise Failed("SourceDown", f"{self._host} did not store an LFS file (409)", status=409)
+            raise RequestFailed(
+                "SourceDown", f"{self._host} did not store an LFS file (409)", status=409
+            )
 
         if verify:  # it has its own retries, because the next round may offer no action at all
             body = msgspec.json.encode({"oid": found.oid, "size": file.size})
@@ -348,7 +364,7 @@ class _Batch:
     ) -> bool:
         """Sends a body. Returns False if only another batch can tell whether it was stored."""
         headers = {"content-type": kind, "accept": TYPE}
-        headers |= _own_headers(self._terms, link)
+        headers |= _own_headers(self._settings, link)
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
         headers["content-length"] = str(size)
         with self._translating_errors(), self._follow(method, found, link, headers, body) as answer:
@@ -359,16 +375,22 @@ class _Batch:
                 raise self._link_refusal(answer, link, "an LFS upload failed")
         return True
 
-    def _link_refusal(self, response: urllib3.BaseHTTPResponse, link: _Link, words: str) -> Failed:
+    def _link_refusal(
+        self, response: urllib3.BaseHTTPResponse, link: _Link, words: str
+    ) -> RequestFailed:
         """Returns the failure without the server's words, which may quote the link."""
-        terms = self._terms
-        failed = refusal(terms, response, self._host, words, may_quote=False)
+        settings = self._settings
+        failed = refusal(settings, response, self._host, words, may_quote=False)
         if failed.status not in _EXPIRED or failed.wait_s:
             return failed
 
         message = str(failed)
-        has_own = "authorization" in _own_headers(terms, link)
-        if failed.status == 401 and terms.authorization and not (has_own or _is_home(terms, link)):
+        has_own = "authorization" in _own_headers(settings, link)
+        if (
+            failed.status == 401
+            and settings.authorization
+            and not (has_own or _is_home(settings, link))
+        ):
             message += (
                 f": its link leads to {parse_url(link.href).netloc}, "
                 "and the credential goes only to the URL's own origin"
@@ -388,9 +410,9 @@ class _Batch:
 
         A bucket refuses a presigned link that comes with a credential.
         """
-        terms, start = self._terms, link.href.partition(found.oid)[0]
-        may_add = _may_add_credential(terms, found, link)
-        is_api = link is found.offered.verify or _is_below_api(terms, link)
+        settings, start = self._settings, link.href.partition(found.oid)[0]
+        may_add = _may_add_credential(settings, found, link)
+        is_api = link is found.offered.verify or _is_below_api(settings, link)
 
         if not (may_add and (is_api or start in self._challenged)):
             with self._open(method, link.href, headers, body) as response:
@@ -401,7 +423,7 @@ class _Batch:
             if not (body is None or isinstance(body, bytes)):
                 body.seek(0)
 
-        with self._open(method, link.href, _with_credential(terms, headers), body) as response:
+        with self._open(method, link.href, _with_credential(settings, headers), body) as response:
             yield response
 
     def _open(
@@ -409,7 +431,7 @@ class _Batch:
     ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
         """Sends a request. urllib3 drops `Authorization` when a redirect leaves the origin."""
         if not hasattr(_own, "connections"):
-            _own.connections = connections(self._terms)
+            _own.connections = connections(self._settings)
         if "user-agent" not in headers:
             headers = headers | AS_GIT_LFS
         response = _own.connections.request(
@@ -418,49 +440,53 @@ class _Batch:
         return contextlib.closing(response)
 
 
-def download_actions(terms: Terms, found: Iterable[_Object]) -> dict[bytes, dict[str, object]]:
+def download_actions(
+    settings: RemoteSettings, found: Iterable[_Object]
+) -> dict[bytes, dict[str, object]]:
     """Returns the forge's LFS download links and headers by file id, for a cache's client.
 
-    Raises Failed if the server reports an outage for a file.
+    Raises RequestFailed if the server reports an outage for a file.
     """
     actions: dict[bytes, dict[str, object]] = {}
     for one in found:
-        _check_outage(terms, one)
+        _check_outage(settings, one)
         if link := one.offered.download:
-            headers = _own_headers(terms, link)
+            headers = _own_headers(settings, link)
             # The reader cannot answer a 401, so a link gets the credential unless it may be signed.
-            is_unsigned = _is_below_api(terms, link) or not parse_url(link.href).query
-            if is_unsigned and _may_add_credential(terms, one, link):
-                headers = _with_credential(terms, headers)
+            is_unsigned = _is_below_api(settings, link) or not parse_url(link.href).query
+            if is_unsigned and _may_add_credential(settings, one, link):
+                headers = _with_credential(settings, headers)
             actions[bytes.fromhex(one.oid)] = {"href": link.href, "header": headers}
     return actions
 
 
-def _own_headers(terms: Terms, link: _Link) -> dict[str, str]:
+def _own_headers(settings: RemoteSettings, link: _Link) -> dict[str, str]:
     """Returns a link's headers in lower case, without a credential echoed for another origin."""
     headers = {name.lower(): value for name, value in (link.header or {}).items()}
-    if not terms.authorization or _is_home(terms, link):
+    if not settings.authorization or _is_home(settings, link):
         return headers
-    return {name: value for name, value in headers.items() if terms.authorization not in value}
+    return {name: value for name, value in headers.items() if settings.authorization not in value}
 
 
-def _may_add_credential(terms: Terms, found: _Object, link: _Link) -> bool:
+def _may_add_credential(settings: RemoteSettings, found: _Object, link: _Link) -> bool:
     """Returns whether a link leads to the source's origin, and has no authorization of its own."""
     has_token = "token" in parse_qs(parse_url(link.href).query or "")
-    has_own = found.authenticated or has_token or "authorization" in _own_headers(terms, link)
-    return bool(terms.authorization) and _is_home(terms, link) and not has_own
+    has_own = found.authenticated or has_token or "authorization" in _own_headers(settings, link)
+    return bool(settings.authorization) and _is_home(settings, link) and not has_own
 
 
-def _with_credential(terms: Terms, headers: dict[str, str]) -> dict[str, str]:
-    return (headers | {"Authorization": terms.authorization}) if terms.authorization else headers
+def _with_credential(settings: RemoteSettings, headers: dict[str, str]) -> dict[str, str]:
+    return (
+        (headers | {"Authorization": settings.authorization}) if settings.authorization else headers
+    )
 
 
-def _is_home(terms: Terms, link: _Link) -> bool:
-    return origin_of(link.href) == origin_of(terms.url)
+def _is_home(settings: RemoteSettings, link: _Link) -> bool:
+    return origin_of(link.href) == origin_of(settings.url)
 
 
-def _is_below_api(terms: Terms, link: _Link) -> bool:
-    return link.href.startswith(f"{api_url(terms.url)}/")
+def _is_below_api(settings: RemoteSettings, link: _Link) -> bool:
+    return link.href.startswith(f"{api_url(settings.url)}/")
 
 
 def batch_url(url: str) -> str:

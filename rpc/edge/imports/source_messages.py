@@ -1,6 +1,6 @@
 """The messages between an edge and the child process that talks to another git server.
 
-    to the process     `Terms`, then a `SourceRequest`
+    to the process     `RemoteSettings`, then a `SourceRequest`
     from the process   any number of `ProgressReport`, then `ResultReport` or `FailureReport`
 
 They are framed and encoded as a worker's messages are (storage/workers/job_frames.py), and the
@@ -20,7 +20,7 @@ from quorepo.storage.workers.job_frames import decode, result_type
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Terms:
+class RemoteSettings:
     """A remote repository, its credential and the limits of `[imports]`. `repr` shows no secret."""
 
     url: str
@@ -94,14 +94,14 @@ class ListForPush(SourceRequest[PushListing]):
     """The request to list a remote's refs before a push."""
 
 
-class PushVerdicts(Struct):
+class PushReport(Struct):
     """A remote's report on a push: which ref updates it refused, and why."""
 
     refused: list[str]  # a reason for each command; empty means success
     said: str  # the remote's other messages, in one line
 
 
-class SendPush(SourceRequest[PushVerdicts]):
+class SendPush(SourceRequest[PushReport]):
     """The request that a child process push ref updates and a pack to another git server, at the
     `url` from its `PushListing`.
     """
@@ -146,13 +146,13 @@ class TransferLfs(SourceRequest[LfsTransferred]):
     is_upload: bool = False
 
 
-class FindLackedLfs(SourceRequest[list[bytes]]):
+class FindMissingLfs(SourceRequest[list[bytes]]):
     """The request for the ids of those LFS files of one batch that the server lacks."""
 
     files: list[tuple[bytes, int]]  # ids and sizes
 
 
-AnyRequest = FetchAll | FetchChosen | FindLackedLfs | ListForPush | SendPush | TransferLfs
+AnyRequest = FetchAll | FetchChosen | FindMissingLfs | ListForPush | SendPush | TransferLfs
 
 FailureKind = Literal[
     "LimitExceeded", "ProxyFailed", "SourceDown", "SourceFailed", "SourceNotAllowed", "Unreachable"

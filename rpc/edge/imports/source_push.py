@@ -13,8 +13,13 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from quorepo.rpc.edge.imports.source_client import SourceClient
-from quorepo.rpc.edge.imports.source_common import Failed, Retries, connections, in_one_line
-from quorepo.rpc.edge.imports.source_messages import PushListing, PushVerdicts, SendPush, Terms
+from quorepo.rpc.edge.imports.source_common import RequestFailed, Retries, connections, in_one_line
+from quorepo.rpc.edge.imports.source_messages import (
+    PushListing,
+    PushReport,
+    RemoteSettings,
+    SendPush,
+)
 from quorepo.storage.git.protocol.pktline import FLUSH, encode, read_all
 from quorepo.storage.git.protocol.receive_pack import Ng, Unknown, parse_report
 
@@ -22,11 +27,11 @@ _REPORT_BYTES_MAX = 8 * 1024 * 1024
 _PIECE_BYTES = 256 * 1024
 
 
-def list_for_push(terms: Terms) -> PushListing:
-    """Lists the remote's refs and capabilities. Raises Failed."""
-    client = _client(terms)
-    remote = Retries.of(terms, is_mirror=True).run(client.discover)
-    with client.translated():
+def list_for_push(settings: RemoteSettings) -> PushListing:
+    """Lists the remote's refs and capabilities. Raises RequestFailed."""
+    client = _client(settings)
+    remote = Retries.of(settings, is_mirror=True).run(client.discover)
+    with client.converting_errors():
         _, refs = client.listing(remote, ())
 
     offers = (b"=".join(filter(None, pair)) for pair in remote.capabilities.items())
@@ -37,35 +42,35 @@ def list_for_push(terms: Terms) -> PushListing:
     )
 
 
-def send_push(terms: Terms, push: SendPush) -> PushVerdicts:
-    """Sends a push, and returns the remote's status for each ref. Raises Failed.
+def send_push(settings: RemoteSettings, push: SendPush) -> PushReport:
+    """Sends a push, and returns the remote's status for each ref. Raises RequestFailed.
 
     A push whose answer is lost may have been applied, so a new listing says what is left to send.
     The remote compares the old values again, so the retry overwrites no work of others.
     """
     attempts = itertools.count()
-    retries = dataclasses.replace(Retries.of(terms, is_mirror=True), count=int(push.may_resend))
-    return retries.run(lambda: (_send_rest if next(attempts) else _send_once)(terms, push))
+    retries = dataclasses.replace(Retries.of(settings, is_mirror=True), count=int(push.may_resend))
+    return retries.run(lambda: (_send_rest if next(attempts) else _send_once)(settings, push))
 
 
-def _send_rest(terms: Terms, push: SendPush) -> PushVerdicts:
+def _send_rest(settings: RemoteSettings, push: SendPush) -> PushReport:
     """Sends the commands whose new value the remote does not have."""
-    theirs = dict(list_for_push(terms).refs)
+    theirs = dict(list_for_push(settings).refs)
     rest = [
         (name, old, new)
         for name, old, new in push.commands
         if theirs.get(name, bytes(len(new))) != new
     ]
-    verdicts = _send_once(terms, replace(push, commands=rest)) if rest else PushVerdicts([], "")
+    verdicts = _send_once(settings, replace(push, commands=rest)) if rest else PushReport([], "")
 
     reasons = dict(zip((name for name, _old, _new in rest), verdicts.refused, strict=True))
     refused = [reasons.get(name, "") for name, _old, _new in push.commands]
-    return PushVerdicts(refused, verdicts.said)
+    return PushReport(refused, verdicts.said)
 
 
-def _send_once(terms: Terms, push: SendPush) -> PushVerdicts:
-    client = _client(terms)
-    with client.translated():
+def _send_once(settings: RemoteSettings, push: SendPush) -> PushReport:
+    client = _client(settings)
+    with client.converting_errors():
         answer = _post(client, push)
         messages = b""
         if "side-band-64k" in push.capabilities:
@@ -75,22 +80,24 @@ def _send_once(terms: Terms, push: SendPush) -> PushVerdicts:
     unpack_error = b"" if report.unpack == "ok" else report.unpack.encode()
     if unpack_error not in messages:
         messages += b" " + unpack_error
-    said = in_one_line(terms, messages)
+    said = in_one_line(settings, messages)
 
     refused = []
     for _name, status in report.statuses:
         if isinstance(status, Unknown):
             why = said or "no reason given"
-            raise Failed("SourceFailed", f"the remote did not report which refs it changed: {why}")
+            raise RequestFailed(
+                "SourceFailed", f"the remote did not report which refs it changed: {why}"
+            )
         if isinstance(status, Ng):
-            refused.append(in_one_line(terms, status.reason.encode()) or "no reason given")
+            refused.append(in_one_line(settings, status.reason.encode()) or "no reason given")
         else:
             refused.append("")
-    return PushVerdicts(refused, said)
+    return PushReport(refused, said)
 
 
-def _client(terms: Terms) -> SourceClient:
-    return SourceClient(connections(terms), terms, service="git-receive-pack")
+def _client(settings: RemoteSettings) -> SourceClient:
+    return SourceClient(connections(settings), settings, service="git-receive-pack")
 
 
 def _post(client: SourceClient, push: SendPush) -> bytes:
@@ -109,7 +116,9 @@ def _post(client: SourceClient, push: SendPush) -> bytes:
     with client.post(push.url, body(), size) as response:
         answer = response.read(_REPORT_BYTES_MAX + 1)
     if len(answer) > _REPORT_BYTES_MAX:
-        raise Failed("SourceFailed", f"the remote's answer has more than {_REPORT_BYTES_MAX} bytes")
+        raise RequestFailed(
+            "SourceFailed", f"the remote's answer has more than {_REPORT_BYTES_MAX} bytes"
+        )
     return answer
 
 

@@ -126,7 +126,7 @@ class PackSwitch:
         """Ends the worker processes."""
         await asyncio.gather(self._long_worker.close(), self._short_worker.close())
 
-    def turn(self, path: str) -> asyncio.Lock:
+    def lock_for(self, path: str) -> asyncio.Lock:
         """Returns a repository's maintenance lock, which keeps two merges or prunes from replacing
         the same pack.
 
@@ -146,7 +146,7 @@ class PackSwitch:
                 self.taken.clear()
 
     @contextlib.contextmanager
-    def counted(self, kind: str, path: str) -> Iterator[Run]:
+    def tracked_run(self, kind: str, path: str) -> Iterator[Run]:
         """Shows a maintenance run in the node's status during the `with` block, and records its
         result and duration in the metrics, however it ends.
         """
@@ -245,7 +245,7 @@ class PackSwitch:
         command.first_seen_ms = self._clock.now_ms()
         return command
 
-    async def prove(
+    async def verify_on_replicas(
         self,
         view: RepositoryView,
         pack: log_pb2.PackAddition,
@@ -282,7 +282,7 @@ class PackSwitch:
         finally:
             checks.cancel()
 
-    def switched(
+    def record_replacement(
         self,
         command: log_pb2.Command,
         applied: log_pb2.Result,

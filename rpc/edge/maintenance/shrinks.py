@@ -119,7 +119,7 @@ class Shrinks:
         )
         return await self._quotas.counted_in(folder, forks)
 
-    def note_missed(self, shrink: Shrink) -> None:
+    def note_saved_too_little(self, shrink: Shrink) -> None:
         """Remembers that a merge of packs saved too little space, so that it is not tried again
         when a size limit or quota refuses further writes.
         """

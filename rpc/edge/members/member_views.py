@@ -103,7 +103,7 @@ def condition_message(view: View, cluster: core_pb2.CoreStatus) -> cluster_pb2.N
     )
 
 
-def fill_in(
+def add_member_details(
     nodes: list[cluster_pb2.NodeStatus],
     status: core_pb2.CoreStatus,
     draining: Iterable[str],

@@ -20,7 +20,7 @@ _FULL_COPY_LAG_ENTRIES = 256
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class MemberOf:
+class GroupReplica:
     """One replica of a Raft group, with the facts that decide whether a membership change is safe,
     such as whether it votes and is reachable.
     """
@@ -36,10 +36,10 @@ class MemberOf:
     missing: frozenset[bytes] = frozenset()
 
 
-Change = Callable[[Sequence[MemberOf]], list[MemberOf]]
+Change = Callable[[Sequence[GroupReplica]], list[GroupReplica]]
 
 
-def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> list[MemberOf]:
+def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> list[GroupReplica]:
     """Returns the replicas of a group, in order of their nodes."""
     own = {
         view.replica_id: found
@@ -53,7 +53,7 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
         view = own.get(replica.replica_id)
         near = replica.match_index + _FULL_COPY_LAG_ENTRIES >= group.commit_index
         members.append(
-            MemberOf(
+            GroupReplica(
                 node=replica.node,
                 replica_id=replica.replica_id,
                 votes=replica.votes,
@@ -82,8 +82,8 @@ def add_plan(
     The node joins as a learner, which leaves the quorum unchanged at first.
     """
 
-    def come(members: Sequence[MemberOf]) -> list[MemberOf]:
-        newcomer = MemberOf(
+    def come(members: Sequence[GroupReplica]) -> list[GroupReplica]:
+        newcomer = GroupReplica(
             node, replica_id, votes=not keep_learner, reachable=True, may_lead=not keep_learner
         )
         return [*members, newcomer]
@@ -111,7 +111,7 @@ def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster
     each group's quorum, and any reason to refuse it.
     """
 
-    def set_vote(members: Sequence[MemberOf]) -> list[MemberOf]:
+    def set_vote(members: Sequence[GroupReplica]) -> list[GroupReplica]:
         return [
             dataclasses.replace(m, votes=votes, may_lead=votes) if m.node == node else m
             for m in members
@@ -156,7 +156,7 @@ def remove_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.Membershi
     refuse it.
     """
 
-    def go(members: Sequence[MemberOf]) -> list[MemberOf]:
+    def go(members: Sequence[GroupReplica]) -> list[GroupReplica]:
         return [m for m in members if m.node != node]
 
     plan = _plan(status, "remove", node, go)
@@ -196,7 +196,7 @@ def replace_plan(
     replica is gone, and any reason to refuse it.
     """
 
-    def go(members: Sequence[MemberOf]) -> list[MemberOf]:
+    def go(members: Sequence[GroupReplica]) -> list[GroupReplica]:
         return [m for m in members if m.node != node]
 
     plan = _plan(status, "replace", node, go)
@@ -228,7 +228,7 @@ def drain_plan(
     node leads nothing and takes no pushes.
     """
 
-    def mark(members: Sequence[MemberOf]) -> list[MemberOf]:
+    def mark(members: Sequence[GroupReplica]) -> list[GroupReplica]:
         return [
             dataclasses.replace(m, may_lead=m.votes and not draining) if m.node == node else m
             for m in members
@@ -315,7 +315,7 @@ def _plan(
 
 
 def _group_plan(
-    action: str, group: int, before: Sequence[MemberOf], after: Sequence[MemberOf]
+    action: str, group: int, before: Sequence[GroupReplica], after: Sequence[GroupReplica]
 ) -> cluster_pb2.GroupPlan:
     gone = {m.replica_id for m in before} - {m.replica_id for m in after}
     plan = cluster_pb2.GroupPlan(
@@ -329,7 +329,7 @@ def _group_plan(
     return plan
 
 
-def _quorum(members: Sequence[MemberOf]) -> cluster_pb2.QuorumState:
+def _quorum(members: Sequence[GroupReplica]) -> cluster_pb2.QuorumState:
     voters = [m for m in members if m.votes]
     reachable = sum(m.reachable for m in voters)
     majority = len(voters) // 2 + 1
@@ -343,7 +343,7 @@ def _quorum(members: Sequence[MemberOf]) -> cluster_pb2.QuorumState:
     )
 
 
-def _spare(members: Sequence[MemberOf]) -> int:
+def _spare(members: Sequence[GroupReplica]) -> int:
     """How many more voters may fail without stopping commits."""
     voters = [m for m in members if m.votes]
     return sum(m.reachable and not m.lags for m in voters) - (len(voters) // 2 + 1)
@@ -352,8 +352,8 @@ def _spare(members: Sequence[MemberOf]) -> int:
 def _assess_lag(
     plan: cluster_pb2.MembershipPlan,
     group: int,
-    before: Sequence[MemberOf],
-    after: Sequence[MemberOf],
+    before: Sequence[GroupReplica],
+    after: Sequence[GroupReplica],
 ) -> None:
     lagging = ", ".join(m.node for m in after if m.votes and m.lags)
     if not lagging:
@@ -365,7 +365,7 @@ def _assess_lag(
         plan.warnings.append(f"{behind} stopping another voter stops pushes, and perhaps reads")
 
 
-def _lost(before: Sequence[MemberOf], after: Sequence[MemberOf]) -> frozenset[bytes]:
+def _lost(before: Sequence[GroupReplica], after: Sequence[GroupReplica]) -> frozenset[bytes]:
     """Packs that no remaining replica is known to hold. Unreachable replicas are not counted on."""
     staying = {m.replica_id for m in after}
     full = [m for m in before if m.replica_id in staying and m.reachable and m.full]

@@ -113,7 +113,7 @@ class PeerChannels:
         self.failed_handshakes.pop(address, None)
         return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
 
-    async def pass_on(
+    async def forward(
         self,
         address: str,
         method: str,

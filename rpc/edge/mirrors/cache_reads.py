@@ -20,12 +20,12 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors.cache_filling import (
     BY_ID,
     CacheFills,
-    Fill,
+    CacheWriter,
     ObjectRefused,
     Wants,
     is_gone,
-    outdated,
-    used,
+    updates_without_download,
+    with_read_recorded,
 )
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_logins import ForgeCaller, error_for_reader
@@ -83,7 +83,7 @@ class Caches:
         if ctx and isinstance(caller := ctx.identity.revalidator, ForgeCaller):
             read = CacheRead(self, own := caller.mirror(), caller.session)
             if not own.repository_id:
-                await read.use_stand_in()
+                await read.use_placeholder()
             return read
         if (planned := await self.folders.planned_cache(path)) is None:
             return None
@@ -112,9 +112,9 @@ class Caches:
             await self.folders.free_leftover(mirror.path)
             return False
         session = self.sessions.of(mirror)
-        await self.fills.share(mirror, session, (), Fill.sweep)
+        await self.fills.share(mirror, session, (), CacheWriter.sweep)
         is_unread = mirror.is_unread(self.clock.now_ms(), 1 + READ_PRECISION)
-        return is_unread and await self.fills.space.eviction.is_at_source(mirror)
+        return is_unread and await self.fills.space.eviction.exists_upstream(mirror)
 
     async def sync(self, mirror: Mirror) -> None:
         """Downloads all of the forge's branches and tags into a cache's repository."""
@@ -151,7 +151,7 @@ class CacheRead:
         self.warning = ""
         self.stand_in: RepositoryView | None = None
 
-    async def use_stand_in(self) -> None:
+    async def use_placeholder(self) -> None:
         """Makes this request use an empty placeholder repository, because a full cache cannot
         create the real one.
         """
@@ -164,7 +164,7 @@ class CacheRead:
 
     @property
     def _mirror(self) -> Mirror:
-        return self._caches.folders.permits.current(self._first_seen)
+        return self._caches.folders.authorizer.current(self._first_seen)
 
     async def _view(self) -> RepositoryView:
         if self.stand_in:
@@ -213,7 +213,7 @@ class CacheRead:
         mirror = self._mirror
         is_old = mirror.state.success_ms and abs(now_ms - mirror.state.success_ms) > _NOTE_READ_MS
         if is_old or mirror.state.is_failing or mirror.is_unread(now_ms, READ_PRECISION):
-            self._note(lambda state: used(state, now_ms))
+            self._note(lambda state: with_read_recorded(state, now_ms))
 
     def _note_failure(self, error: SourceFailed) -> None:
         """Shows an error in the status. Only a refused credential needs an admin here."""
@@ -223,12 +223,12 @@ class CacheRead:
             self._note(lambda s: replace(s, is_failing=fails, last_error=text, error_ms=now_ms))
 
     def _note(self, change: Callable[[State], State]) -> None:
-        async def work(fill: Fill) -> None:
+        async def work(fill: CacheWriter) -> None:
             await fill.note(change)
 
         self._later("note", work)
 
-    def _later(self, key: str, work: Callable[[Fill], Awaitable[None]]) -> None:
+    def _later(self, key: str, work: Callable[[CacheWriter], Awaitable[None]]) -> None:
         """Starts a write that no reader needs. A later reader repeats it if it is left out."""
         if not (self.stand_in or self._fills.is_running(self._first_seen, key)):
             with contextlib.suppress(Unavailable):
@@ -268,7 +268,7 @@ class CacheRead:
         can_move_head = head and head != view.head and head in view.refs
         if (
             can_move_head
-            or await self._in_thread(lambda: bool(outdated(mirror, view, listing)))
+            or await self._in_thread(lambda: bool(updates_without_download(mirror, view, listing)))
             or any(is_gone(listing, name) for name, _ in mirror.state.left_alone)
         ):
             self._later("follow", lambda fill: fill.follow(listing))
@@ -479,7 +479,10 @@ class CacheRead:
     async def _store(self, wants: Wants) -> None:
         """Downloads the wants and sets their refs, or waits for another reader who does."""
         while changes := await self._fills.changes(self._mirror, await self._view(), wants):
-            keys, work = {c.new for c in changes}, functools.partial(Fill.objects, wants=wants)
+            keys, work = (
+                {c.new for c in changes},
+                functools.partial(CacheWriter.objects, wants=wants),
+            )
             if await self._fills.share(self._mirror, self._session, keys, work):
                 self._confirmed.update(wants)  # its own fill has asked the forge
                 return
@@ -538,7 +541,7 @@ class CacheRead:
                 if not await self._stores(missing):
                     passed = await self._pass_files(missing)
                     break
-                work = functools.partial(Fill.lfs_files, files=missing, reasons=reasons)
+                work = functools.partial(CacheWriter.lfs_files, files=missing, reasons=reasons)
                 if await self._fills.share(self._mirror, self._session, missing, work):
                     break
             return {
@@ -560,7 +563,7 @@ class CacheRead:
             await self._fills.space.admit(self._mirror, {file.oid: file.size for file in files})
             await self._fills.pulls.disk.await_space(sum(file.size for file in files))
         except QuotaExceeded, StorageFull:  # or the download names those that do not fit
-            return not self._fills.space.may_pass(self._mirror)
+            return not self._fills.space.may_proxy(self._mirror)
         return True
 
     async def _pass_files(self, files: Collection[LfsFile]) -> dict[bytes, QuorepoError]:

@@ -11,7 +11,7 @@ from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.lookups import mirrors
 from quorepo.cluster.state.lookups.access_changes import changes_after
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR
-from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.records import Mirror
 
 Key = tuple[str, str]  # a mirror's scope and name
@@ -25,10 +25,12 @@ class MirrorCatalog:
     """
 
     def __init__(
-        self, permits: Permits, surviving: Callable[[str, str], AbstractContextManager[None]]
+        self,
+        authorizer: MirrorAuthorizer,
+        surviving: Callable[[str, str], AbstractContextManager[None]],
     ) -> None:
-        self._permits, self._surviving = permits, surviving
-        self._states, self._many_rows = permits.states, permits.directory.many_rows
+        self._authorizer, self._surviving = authorizer, surviving
+        self._states, self._many_rows = authorizer.states, authorizer.directory.many_rows
         self.mirrors: dict[str, list[Mirror]] = {}  # by scope, the least recently checked first
         self.resting: dict[str, list[str]] = {}  # names, by the id of a deleted repository
         self.waiting: dict[Key, None] = {}  # those that may not run, in the same order
@@ -114,7 +116,7 @@ class MirrorCatalog:
             with self._surviving("could not read a mirror's record", row.path):
                 mirror = Mirror.of(row)
                 if row.path:
-                    self._add(self._permits.completed(mirror))
+                    self._add(self._authorizer.with_inherited_settings(mirror))
                 elif not mirror.is_sealed:  # a seal stays, to hide the repository's events
                     self.resting.setdefault(row.repository_id, []).append(row.name)
         self.stale.difference_update(scopes)
@@ -122,7 +124,7 @@ class MirrorCatalog:
     def _add(self, mirror: Mirror) -> None:
         waits = True
         with self._surviving("could not check the rights of a mirror's owner", mirror.path):
-            waits = bool(self._permits.waits(mirror))
+            waits = bool(self._authorizer.suspension_reason(mirror))
         self.mirrors.setdefault(mirror.repository_id, []).append(mirror)
         self.changed.add(mirror.key)
         (self._reported.add if mirror.state.is_troubled else self._reported.discard)(mirror.key)

@@ -52,7 +52,7 @@ class Eviction:
     metrics: EdgeMetrics
 
     def __post_init__(self) -> None:
-        self._permits, self._reads = self.folders.permits, self.folders.reads
+        self._authorizer, self._reads = self.folders.authorizer, self.folders.reads
         self._renewals: SharedCalls[bool] = SharedCalls()
 
     async def hold(self, path: str) -> None:
@@ -62,7 +62,7 @@ class Eviction:
         if (mirror := self.folders.mirror_at(path)) and mirror.evicts:
             await self.renew(mirror)
         if (mirror := self.folders.mirror_at(path)) and mirror.state.is_evicted:
-            async with self._permits.as_owner(self.folders.folder_above(mirror)) as owner:
+            async with self._authorizer.as_owner(self.folders.folder_above(mirror)) as owner:
                 await self._finish(mirror, owner.user)
 
     async def renew(self, mirror: Mirror) -> None:
@@ -99,8 +99,8 @@ class Eviction:
             raise DeletionPaused
         below, chosen, total = max(below, folder.path, key=len), [], 0
         ids = await self.folders.directory.many_rows(least_recently_read, below, now_ms, _LEASE_MS)
-        async with self._permits.as_owner(folder) as owner:
-            for mirror in (mirror for key in ids for mirror in self._permits.of_repository(key)):
+        async with self._authorizer.as_owner(folder) as owner:
+            for mirror in (mirror for key in ids for mirror in self._authorizer.of_repository(key)):
                 is_other = (
                     mirror.record.folder == folder.record.folder and mirror.key != growing.key
                 )
@@ -114,11 +114,11 @@ class Eviction:
             else:
                 return total
             for mirror, size in chosen:
-                if not size or mirror.record.forge_decides or await self.is_at_source(mirror):
+                if not size or mirror.record.forge_decides or await self.exists_upstream(mirror):
                     await self._evict(mirror, owner.user)
         return None
 
-    async def is_at_source(self, mirror: Mirror) -> bool:
+    async def exists_upstream(self, mirror: Mirror) -> bool:
         """Returns whether the upstream forge still has a cached repository, so that ours is not the
         last copy.
 

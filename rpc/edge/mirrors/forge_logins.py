@@ -11,10 +11,10 @@ import msgspec
 
 from quorepo.rpc.edge.access.refused_logins import network_of
 from quorepo.rpc.edge.imports.fetching import SourceFailed
+from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions, Session
-from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.records import Mirror
 from quorepo.rpc.edge.request.callers import as_node
 from quorepo.rpc.edge.request.request_context import counted_as
@@ -72,13 +72,13 @@ class ForgeLogins:
                 try:
                     await self.space.create(planned, remote.object_format)
                 except QuotaExceeded, StorageFull:
-                    if not self.space.may_pass(planned):
+                    if not self.space.may_proxy(planned):
                         raise
-                    return ForgeCaller(self.folders.permits, planned, session, network).now()
+                    return ForgeCaller(self.folders.authorizer, planned, session, network).now()
                 mirror = self.folders.mirror_at(path)
         if not (mirror and mirror.is_sealed and mirror.record.lineage == planned.record.lineage):
             raise Unavailable(f"{path!r} was changed meanwhile", next_step="try again")
-        return ForgeCaller(self.folders.permits, mirror, session, network).now()
+        return ForgeCaller(self.folders.authorizer, mirror, session, network).now()
 
 
 class ForgeCaller:
@@ -87,8 +87,10 @@ class ForgeCaller:
     Implements `Revalidator`.
     """
 
-    def __init__(self, permits: Permits, mirror: Mirror, session: Session, network: str) -> None:
-        self._permits, self._mirror, self.session = permits, mirror, session
+    def __init__(
+        self, authorizer: MirrorAuthorizer, mirror: Mirror, session: Session, network: str
+    ) -> None:
+        self._authorizer, self._mirror, self.session = authorizer, mirror, session
         limit = Limit(ALLOWED["read"], repository_ids=frozenset({mirror.repository_id}))
         if not mirror.repository_id:  # the cache is full, and serves it no stored object
             limit = Limit(ALLOWED["read"], paths=frozenset({mirror.path}))
@@ -107,7 +109,7 @@ class ForgeCaller:
 
         Raises Unavailable if it or its folder was removed meanwhile.
         """
-        return self._permits.current(self._mirror)
+        return self._authorizer.current(self._mirror)
 
     def now(self) -> Identity:
         """Returns the client's identity. Raises Unavailable if the mirror is gone or changed."""

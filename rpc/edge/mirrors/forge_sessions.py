@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Literal
 from cachetools import TTLCache
 
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
-from quorepo.rpc.edge.imports.fetching import SourceFailed, error_of, terms_of
+from quorepo.rpc.edge.imports.fetching import SourceFailed, error_of, remote_settings
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.mirrors.permits import Permits
+from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.records import HEAD, Mirror
 from quorepo.rpc.edge.mirrors.refusal_budget import RefusalBudget
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -99,7 +99,7 @@ class ForgeSessions:
     the threads that send the requests.
     """
 
-    permits: Permits
+    authorizer: MirrorAuthorizer
     is_visible: Callable[[bytes], bool]
     metrics: EdgeMetrics
     config: ImportsSection
@@ -149,18 +149,18 @@ class ForgeSessions:
         from quorepo.rpc.edge.imports.source_common import connections, report
 
         mirror.source.check(self.config)
-        await self.permits.require_outbound(learner_may=True)
-        terms = terms_of(mirror.source, self.config, self.node.proxy_url)
+        await self.authorizer.require_outbound(learner_may=True)
+        settings = remote_settings(mirror.source, self.config, self.node.proxy_url)
         if self._connections is None:
             if self._load_cas is None:
-                self._load_cas = ExternalCall("the CAs for imports", lambda: connections(terms))
+                self._load_cas = ExternalCall("the CAs for imports", lambda: connections(settings))
             self._connections = await self._load_cas.run()
             self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
         client = SourceClient(
-            self._connections, terms, convert=lambda f: error_of(report(terms, f))
+            self._connections, settings, convert=lambda f: error_of(report(settings, f))
         )
         result = "failed"
-        with self.permits.pauses.with_backoff(mirror):
+        with self.authorizer.pauses.with_backoff(mirror):
             try:
                 answer, result = await self._threads[lane].run(lambda: call(client)), "ok"
             except SourceFailed as error:
@@ -244,12 +244,12 @@ class Session:
         return view if self._remote is None else view.in_format(self._remote.object_format)
 
     async def _check(self, asker: str) -> None:
-        permits, path, options = self._sessions.permits, self.mirror.path, self.options
-        is_cached = bool(permits.directory.resource(path).repository_id)
+        authorizer, path, options = self._sessions.authorizer, self.mirror.path, self.options
+        is_cached = bool(authorizer.directory.resource(path).repository_id)
         # git begins each job without a credential. `_REFUSAL_S` bounds that for each repository.
         if (self._remote and not self.refusal) or (self._is_anonymous and is_cached):
             return await self._discover(lambda: None)
-        if permits.pauses.left_s(self.mirror) > self._pause_s_max:
+        if authorizer.pauses.left_s(self.mirror) > self._pause_s_max:
             return await self._discover(lambda: None)  # it fails without a request
         is_own = options.forge_decides and not self._is_anonymous
         credential = hash((self.mirror.record.authorization, is_cached)) if is_own else 0
@@ -399,7 +399,7 @@ class Session:
         sessions, mirror, wait_s = self._sessions, self.mirror, self.options.wait_s
 
         async def attempt() -> T:
-            if (left_s := sessions.permits.pauses.left_s(mirror)) < self._pause_s_max:
+            if (left_s := sessions.authorizer.pauses.left_s(mirror)) < self._pause_s_max:
                 await asyncio.sleep(left_s and left_s + 0.01)
             limit_s = wait_s if lane == "question" else sessions.config.timeout_s
             async with asyncio.timeout(limit_s):

@@ -24,9 +24,9 @@ from quorepo.rpc.edge.access.mirror_records import FolderOptions, folder_of
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.mirrors import skipped_refs
+from quorepo.rpc.edge.mirrors.authorizer import ORPHANED, MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.cache_reads import BRANCHES_AND_TAGS, CacheRead, Caches
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
-from quorepo.rpc.edge.mirrors.permits import ORPHANED, Permits
 from quorepo.rpc.edge.mirrors.records import HEAD, READ_PRECISION, Mirror, State
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
@@ -67,7 +67,7 @@ class Freshness:
     caches: Caches
     directory: Directory
     folders: FolderRepositories
-    permits: Permits
+    authorizer: MirrorAuthorizer
     reads: Reads
     clock: Clock
     stopping: asyncio.Event
@@ -299,7 +299,7 @@ class Freshness:
 
     async def _round(self, mirror: Mirror, waiting: Sequence[None], wait_s: float) -> list[str]:
         async with asyncio.timeout(wait_s):
-            await self.permits.require_outbound(learner_may=True)
+            await self.authorizer.require_outbound(learner_may=True)
             self._state(mirror)  # a mirror that cannot run gets no entry in the log
             ask = SetPolicy(kind=MIRROR_ASKED, scope=mirror.repository_id, name=mirror.name)
             ask.mirror_digest = mirror.digest
@@ -317,7 +317,7 @@ class Freshness:
         now = self.folders.mirror_at(mirror.path)
         if now is None or now.key != mirror.key:
             raise Unavailable("it was removed meanwhile")
-        if self.permits.waits(now):
+        if self.authorizer.suspension_reason(now):
             raise Unavailable("it waits for an admin")
         return now.state
 

@@ -96,7 +96,7 @@ def _answer(
     # A forge that is ready may wait for `done`, where our client expects the pack at once.
     for done in sorted({sends_pack(request, Negotiation()), True}):
         packets = client.exchange(*_encoded(remote, request, done))
-        with client.translated(), contextlib.closing(packets):
+        with client.converting_errors(), contextlib.closing(packets):
             for packet in packets:
                 if packet.startswith((b"\1", b"\2")):
                     if not has_pack:

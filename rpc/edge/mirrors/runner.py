@@ -33,10 +33,10 @@ from quorepo.rpc.edge.background import BackgroundJob, is_deletion_paused, term_
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.cache_reads import Caches
 from quorepo.rpc.edge.mirrors.catalog import Key, MirrorCatalog
 from quorepo.rpc.edge.mirrors.folders import FolderRepositories
-from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
 from quorepo.rpc.edge.mirrors.records import (
     PULL,
@@ -158,7 +158,7 @@ class MirrorRunner:
     caches: Caches
     core: Core
     folders: FolderRepositories
-    permits: Permits
+    authorizer: MirrorAuthorizer
     pulls: PullRuns
     reads: Reads
     sender: MirrorSender
@@ -168,7 +168,7 @@ class MirrorRunner:
     node: NodeSection
 
     def __post_init__(self) -> None:
-        self._catalog = MirrorCatalog(self.permits, self._surviving)
+        self._catalog = MirrorCatalog(self.authorizer, self._surviving)
         self._counters: dict[str, int] = {}  # of the repositories with a push mirror
         self._reviewed = self._swept = -math.inf
         self._is_scheduling = False
@@ -185,7 +185,7 @@ class MirrorRunner:
     def troubled_paths(self) -> list[str]:
         """The paths of the mirrors that fail, warn or are suspended; every node knows them."""
         # Nobody can fix a rehearsal's mirrors, and scripts assess a rehearsal by its health.
-        is_rehearsal = self.permits.outbound_policy.is_rehearsal
+        is_rehearsal = self.authorizer.outbound_policy.is_rehearsal
         return [] if is_rehearsal else sorted(self._catalog.troubled.values())
 
     def job(self) -> BackgroundJob:
@@ -203,13 +203,13 @@ class MirrorRunner:
                 self._start_due()
                 await self._sweep()
         finally:
-            await self._spares.end_idle(_SPARE_S)
+            await self._spares.kill_idle(_SPARE_S)
 
     async def _close(self) -> None:
         self._stop_scheduling()
         if tasks := [turn.task for turn in self._running.values() if turn.task]:
             await asyncio.wait(tasks)
-        await self._spares.end_idle(0)
+        await self._spares.kill_idle(0)
 
     @contextlib.contextmanager
     def _surviving(self, what: str, path: str = "") -> Iterator[None]:
@@ -250,7 +250,7 @@ class MirrorRunner:
 
     async def _term_in_charge(self) -> int | None:
         has_work = self._catalog.mirrors or self._catalog.resting
-        if not has_work or await self.permits.outbound_policy.known_reason():
+        if not has_work or await self.authorizer.outbound_policy.known_reason():
             return None
         return await term_led(self.core, GROUP_STORAGE)
 
@@ -320,7 +320,7 @@ class MirrorRunner:
             return
         if turn is None:
             if is_known:
-                self.permits.pauses.end(mirror)
+                self.authorizer.pauses.end(mirror)
             pause_s = 0 if is_known else _RANDOM.uniform(0, self._spread_s(mirror))
             turn = _Turn(mirror, time.monotonic() + pause_s, mirror.state.answered)
         elif turn.failures and mirror.record.request_id != turn.mirror.record.request_id:
@@ -401,7 +401,7 @@ class MirrorRunner:
         A run that readers asked for waits only for a `Retry-After` that ends within their time.
         Otherwise it fails.
         """
-        pauses, folder = self.permits.pauses, turn.mirror.record.folder
+        pauses, folder = self.authorizer.pauses, turn.mirror.record.folder
         left_s = pauses.left_s(turn.mirror)
         if turn.is_asked:
             return folder is not None and 0 < left_s < folder.wait_s
@@ -414,7 +414,7 @@ class MirrorRunner:
             try:
                 mirror = self._now(mirror)  # readers have changed its state
                 if await self.caches.sweep(mirror) and mirror.overwrite:
-                    async with self.permits.as_owner(mirror):
+                    async with self.authorizer.as_owner(mirror):
                         await self._expire_if_unread(self._now(mirror))
             except QuorepoError as error:
                 log.warning("cache not swept", extra=fields(path=mirror.path, error=str(error)))
@@ -424,12 +424,12 @@ class MirrorRunner:
         mirror = turn.mirror
         about = {"path": mirror.path, "direction": mirror.direction, "host": mirror.source.host}
         if turn.is_asked and not mirror.record.inherits:  # by an admin, and not by a reader
-            self.permits.pauses.end(mirror)
+            self.authorizer.pauses.end(mirror)
 
         result: MirrorOutcome | str  # the text of an error
         retry_after_s = 0.0  # the pause that the other server asks for
         try:
-            with counted_as(turn.caller), self.permits.pauses.with_backoff(mirror):
+            with counted_as(turn.caller), self.authorizer.pauses.with_backoff(mirror):
                 result = await self._run_as_owner(mirror)
         except QuorepoError as error:
             result = str(error)
@@ -458,8 +458,8 @@ class MirrorRunner:
         turn.due = time.monotonic() + retry_after_s + pause_s * _RANDOM.uniform(0.9, 1.1)
 
     async def _run_as_owner(self, mirror: Mirror) -> MirrorOutcome:
-        async with self.permits.as_owner(mirror) as identity:
-            mirror = self.permits.current(mirror)  # the turn's may be older
+        async with self.authorizer.as_owner(mirror) as identity:
+            mirror = self.authorizer.current(mirror)  # the turn's may be older
             if (view := await self.reads.find(mirror.path)) is None:
                 await self.folders.free_leftover(mirror.path)  # or the mirror would fail for ever
                 raise RepositoryNotFound(mirror.path)
@@ -489,7 +489,7 @@ class MirrorRunner:
     async def _expire_if_unread(self, mirror: Mirror) -> None:
         if not mirror.is_unread(self.clock.now_ms(), 1 + READ_PRECISION):
             return
-        owner = await self.permits.identity(mirror)
+        owner = await self.authorizer.identity(mirror)
         if (
             await self.folders.may_delete(mirror)
             and not await is_deletion_paused(self.core)
@@ -500,7 +500,9 @@ class MirrorRunner:
             await self.folders.delete(mirror, owner)
 
     def _now(self, mirror: Mirror) -> Mirror:
-        found = (m for m in self.permits.of_repository(mirror.repository_id) if m.key == mirror.key)
+        found = (
+            m for m in self.authorizer.of_repository(mirror.repository_id) if m.key == mirror.key
+        )
         return next(found, mirror)
 
     async def _note_early(self, mirror: Mirror, **facts: object) -> None:

@@ -13,7 +13,7 @@ from quorepo.cluster.state.lookups.history import former_values
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.imports.fetching import (
-    Ask,
+    SendRequest,
     Source,
     SourceFailed,
     SpareProcesses,
@@ -109,7 +109,7 @@ class _Transfer:
         self,
         parts: MirrorSender,
         view: RepositoryView,
-        ask: Ask,
+        ask: SendRequest,
         listing: PushListing,
         to: Source,
         known: KnownFiles,

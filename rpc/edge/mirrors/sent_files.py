@@ -12,9 +12,9 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-from quorepo.rpc.edge.imports.fetching import Ask, SourceFailed, no_progress
+from quorepo.rpc.edge.imports.fetching import SendRequest, SourceFailed, no_progress
 from quorepo.rpc.edge.imports.source_messages import (
-    FindLackedLfs,
+    FindMissingLfs,
     LocalLfsFile,
     TransferLfs,
     api_url,
@@ -50,7 +50,7 @@ class SentFiles:
     workers: WorkerPool
     timeout_s: float
     view: RepositoryView
-    ask: Ask
+    ask: SendRequest
     url: str
     known: KnownFiles
     is_remote_empty: bool
@@ -119,7 +119,7 @@ class SentFiles:
         lacked = []
         for batch in _batches(pointers):
             oids = await self.ask(
-                FindLackedLfs([(one.oid, one.size) for one in batch]), no_progress
+                FindMissingLfs([(one.oid, one.size) for one in batch]), no_progress
             )
             lacked += [one for one in batch if one.oid in oids]
         return lacked

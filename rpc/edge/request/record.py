@@ -30,7 +30,13 @@ from quorepo.storage.errors import (
     Rejected,
     Unauthenticated,
 )
-from quorepo.storage.processes.logs import Work, current_work, forget_work, request_text, work_for
+from quorepo.storage.processes.logs import (
+    LoggedRequest,
+    get_logged_request,
+    request_text,
+    reset_logged_request,
+    set_logged_request,
+)
 
 log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/audit.md)
 
@@ -93,7 +99,7 @@ def _ref_text(ref: Mapping[str, Any]) -> str:
     return f"{name} {old}..{new}{' refused' if 'refused' in ref else ''}"
 
 
-class Change(Work):
+class Change(LoggedRequest):
     """Collects the user, refs and outcome of one write request, and logs them as one line.
 
     Inside its `with` block, `current_change()` returns it. It records an exception that leaves the
@@ -159,10 +165,10 @@ class Change(Work):
         self._started = time.monotonic()
         self._held = 1
         self._is_ended = False
-        self._token: contextvars.Token[Work | None] | None = None
+        self._token: contextvars.Token[LoggedRequest | None] | None = None
 
     def __enter__(self) -> Self:
-        self._token = work_for(self)
+        self._token = set_logged_request(self)
         return self
 
     def __exit__(
@@ -175,7 +181,7 @@ class Change(Work):
             self.failed(error)
         self.end()
         assert self._token is not None
-        forget_work(self._token)  # a connection serves its next request in the same task
+        reset_logged_request(self._token)  # a connection serves its next request in the same task
 
     def part(self, request: Any) -> Change:
         """Returns a separate record for one request of a batched API call."""
@@ -348,7 +354,7 @@ class Change(Work):
 
 def current_change() -> Change | None:
     """Returns the log record of the running task's request; None unless that is a write."""
-    work = current_work()
+    work = get_logged_request()
     return work if isinstance(work, Change) else None
 
 

@@ -77,7 +77,7 @@ async def _once(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 
-def whole(body: bytes, idle_timeout_s: float) -> Incoming:
+def buffered_request(body: bytes, idle_timeout_s: float) -> Incoming:
     """Wraps a fully received body as a request stream."""
     return Incoming(_once(body), idle_timeout_s)
 

@@ -26,7 +26,7 @@ from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.request_context import current_request, note_failure
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.ssh.fetches import serve_stateful
-from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
+from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, buffered_request
 from quorepo.rpc.edge.ssh.upload_archive import send_archive
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import QuorepoError
@@ -161,7 +161,7 @@ class GitCommand:
 
         async def answer(body: bytes, to: Reply) -> None:
             nonlocal warned
-            request = whole(body, self._commands.limits.request_idle_s)
+            request = buffered_request(body, self._commands.limits.request_idle_s)
             await self._commands.fetches.upload_pack(
                 path, version, request, to, may_be_old=True, notify=self._remark
             )

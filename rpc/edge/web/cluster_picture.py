@@ -35,7 +35,7 @@ class DrawnNode:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Mark:
+class ElectionMark:
     """A leader election on the cluster page's time axis. `percent` is its position, from the start
     (0) to now.
     """
@@ -52,7 +52,7 @@ class Timeline:
     """The recent leader elections that the cluster page draws. `marks` has the newest first."""
 
     start_s: float
-    marks: list[Mark]
+    marks: list[ElectionMark]
 
 
 def drawn_nodes(check: HealthCheck) -> list[DrawnNode]:
@@ -99,7 +99,7 @@ def timeline(check: HealthCheck) -> Timeline:
     span_s = max([_SPAN_S_MIN, *((check.at_s - at_s) * _SPAN_MARGIN for at_s, _, _ in won)])
     start_s = check.at_s - span_s
     marks = [
-        Mark(group, one.term, one.leader, at_s, round(100 * (at_s - start_s) / span_s, 1))
+        ElectionMark(group, one.term, one.leader, at_s, round(100 * (at_s - start_s) / span_s, 1))
         for at_s, group, one in won
     ]
     return Timeline(start_s, sorted(marks, key=lambda mark: -mark.at_s))

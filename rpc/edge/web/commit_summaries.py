@@ -27,7 +27,7 @@ class Person(NamedTuple):
     time: int
 
 
-class Summary(NamedTuple):
+class CommitSummary(NamedTuple):
     """A commit as web pages show it.
 
     If the commit has an `encoding` header, its text fields are converted to UTF-8.
@@ -50,7 +50,7 @@ class TagSummary(NamedTuple):
     tagger: Person | None
 
 
-def summary_of(history: History, oid: bytes) -> Summary:
+def summary_of(history: History, oid: bytes) -> CommitSummary:
     """Returns a commit's message, author, committer and parents, truncated for display. Reads
     packs.
     """
@@ -64,10 +64,12 @@ def summary_of(history: History, oid: bytes) -> Summary:
     subject = _cut(fields[b"s"], _SUBJECT_BYTES_MAX)
     body = fields[b"b" if subject == fields[b"s"] else b"B"].rstrip()
     is_cut = len(content) > _READ_BYTES_MAX
-    return Summary(oid, subject, body, person(b"a"), person(b"c"), history.parents_of(oid), is_cut)
+    return CommitSummary(
+        oid, subject, body, person(b"a"), person(b"c"), history.parents_of(oid), is_cut
+    )
 
 
-def listed_summary_of(history: History, oid: bytes) -> Summary:
+def listed_summary_of(history: History, oid: bytes) -> CommitSummary:
     """Returns a commit's summary for a list of commits, with at most two parents, which suffice to
     show that it is a merge.
     """

@@ -39,7 +39,7 @@ def compared(text: bytes, default: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
     return dots, (left or default, right or default)
 
 
-def place_of(head: bytes) -> bytes:
+def repository_prefix(head: bytes) -> bytes:
     """Returns the prefix `PATH:` with which the HEAD of `BASE...HEAD` names another repository;
     empty if it has none.
     """
@@ -50,7 +50,9 @@ def with_head_at(path: str, text: bytes) -> bytes:
     """Rewrites a comparison as `BASE...PATH:REV`, so that its head is in the
     repository at `path`."""
     head = compared(text, b"")[1][1]
-    return text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(place_of(head))
+    return (
+        text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(repository_prefix(head))
+    )
 
 
 class Head(NamedTuple):
@@ -61,7 +63,7 @@ class Head(NamedTuple):
     view: RepositoryView  # reads the objects of both sides
 
 
-class Move(NamedTuple):
+class MovedRef(NamedTuple):
     """A ref that has moved or been deleted since a link to the compare page pinned it to a commit
     id.
     """
@@ -71,13 +73,13 @@ class Move(NamedTuple):
     is_head: bool
 
 
-class Ends(NamedTuple):
+class ComparedCommits(NamedTuple):
     """The commits that a comparison shows."""
 
     base: bytes
     head: Head
     labels: tuple[bytes, bytes]  # the names, or short ids for those that have moved
-    moves: list[Move]
+    moves: list[MovedRef]
 
     @property
     def pin(self) -> str:
@@ -98,17 +100,17 @@ class ComparedHeads:
     stale_reads: StaleReads
     visible_refs: VisibleRefs
 
-    async def ends(self, page: RepositoryPage, names: tuple[bytes, bytes]) -> Ends:
+    async def ends(self, page: RepositoryPage, names: tuple[bytes, bytes]) -> ComparedCommits:
         """Resolves the compare page's two `names` to commits, unless the URL pins the commit ids
         with `?at=BASE..HEAD`. Raises as `named`.
         """
         if not (pin := page.param_bytes("at")):
             base = await self._base(page, names[0])
-            return Ends(base, await self.named(page, names[1]), names, [])
+            return ComparedCommits(base, await self.named(page, names[1]), names, [])
         if (ids := _PIN.fullmatch(pin)) is None:
             raise InvalidArgument("'at' must be two full commit ids with '..' between them")
 
-        place = place_of(names[1])
+        place = repository_prefix(names[1])
         try:
             base, head = await self._base(page, ids[1]), await self.named(page, place + ids[2])
         except RepositoryNotFound:
@@ -123,9 +125,9 @@ class ComparedHeads:
         labels, moves = list(names), []
         for is_head, shown, prefix in ((False, base, b""), (True, head.commit, place)):
             if (latest := await self._latest(page, names[is_head], is_head=is_head)) != shown:
-                moves.append(Move(names[is_head], latest, is_head))
+                moves.append(MovedRef(names[is_head], latest, is_head))
                 labels[is_head] = prefix + short(shown).encode()
-        return Ends(base, head, (labels[0], labels[1]), moves)
+        return ComparedCommits(base, head, (labels[0], labels[1]), moves)
 
     async def _base(self, page: RepositoryPage, name: bytes) -> bytes:
         return (await self.commits.named(page.view, name, may_write=page.may_write)).commit

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.web.spots import PICTURE_BYTES_MAX, picture_type_of
+from quorepo.rpc.edge.web.locations import PICTURE_BYTES_MAX, picture_type_of
 from quorepo.storage.history.diff.changed_paths import Side
 from quorepo.storage.history.diff.diff_pages import Content, FileDiff
 

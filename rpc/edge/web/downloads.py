@@ -41,10 +41,10 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
-from quorepo.rpc.edge.web.kept_answers import KeptAnswers
-from quorepo.rpc.edge.web.merge_previews import MergePreviews, Preview
+from quorepo.rpc.edge.web.locations import LocationResolver, TreeLocation, picture_type_of
+from quorepo.rpc.edge.web.merge_previews import DiffSides, MergePreviews
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
-from quorepo.rpc.edge.web.spots import Spot, Spots, picture_type_of
+from quorepo.rpc.edge.web.result_cache import ResultCache
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import streams
 from quorepo.storage.history.archives.archive_files import may_substitute
@@ -79,11 +79,11 @@ class Downloads:
     previews: MergePreviews
     reads: Reads
     slots: ReadSlots
-    spots: Spots
+    locations: LocationResolver
     api: ApiSection
 
     def __post_init__(self) -> None:
-        self._substituting: KeptAnswers[bool] = KeptAnswers(self.memory, _KEPT_BYTES)
+        self._substituting: ResultCache[bool] = ResultCache(self.memory, _KEPT_BYTES)
 
     def routes(self) -> list[Route]:
         """Returns the routes that `Site` registers."""
@@ -97,32 +97,34 @@ class Downloads:
 
     async def raw(self, page: RepositoryPage) -> web.StreamResponse:
         """Serves a file's content, or redirects from a picture's symbolic link to the picture."""
-        spot = await self.spots.entry_or_redirect(page)
-        if isinstance(spot, str):
-            return page.redirect(spot)
+        location = await self.locations.entry_or_redirect(page)
+        if isinstance(location, str):
+            return page.redirect(location)
 
-        if spot.target and picture_type_of(spot.entry.name):
-            end = await self.history.read(page.view, spot.followed, small=True)
+        if location.target and picture_type_of(location.entry.name):
+            end = await self.history.read(page.view, location.followed, small=True)
             if end and end.entry.type == BLOB and end.picture_type:
                 return page.redirect(end.url("raw") + page.query_text)
 
-        if spot.entry.type != BLOB:
+        if location.entry.type != BLOB:
             raise NotFound("this path is a folder or a submodule, and only a file has raw content")
-        return await self._send_file(page, spot)
+        return await self._send_file(page, location)
 
-    async def _send_file(self, page: RepositoryPage, spot: Spot) -> web.StreamResponse:
+    async def _send_file(self, page: RepositoryPage, location: TreeLocation) -> web.StreamResponse:
         """Sends a blob or its LFS file, and honours conditional and range requests."""
-        pointer = spot.pointer if _wants_lfs(page) else None
-        tag = (pointer.oid if pointer else spot.entry.oid).hex()
+        pointer = location.pointer if _wants_lfs(page) else None
+        tag = (pointer.oid if pointer else location.entry.oid).hex()
         if _is_known(page, tag):
             return web.Response(status=304, headers={"ETag": f'"{tag}"'})
 
         headers = {"ETag": f'"{tag}"', "Accept-Ranges": "bytes"}
         if pointer and not pointer.size:  # git-lfs uploads no empty file
             charset = charset_of(b"", is_whole=True)
-            return web.Response(body=b"", headers=headers | _described(spot, charset))
+            return web.Response(body=b"", headers=headers | _described(location, charset))
 
-        opened = self._lfs_file(page, pointer) if pointer else self._object(page, spot.entry.oid)
+        opened = (
+            self._lfs_file(page, pointer) if pointer else self._object(page, location.entry.oid)
+        )
         async with opened as file:
             part = _asked_part(page, tag, file.size)
             if part is None:
@@ -132,7 +134,7 @@ class Downloads:
                 response = web.StreamResponse(status=206, headers=headers)
             else:  # the range has no byte of the file
                 return web.Response(status=416, headers=headers | content_range(part, file.size))
-            described = functools.partial(_described, spot)
+            described = functools.partial(_described, location)
             return await self._send_part(page, response, file, part, described)
 
     async def raw_commit(self, page: RepositoryPage, oid: bytes) -> web.StreamResponse:
@@ -198,7 +200,7 @@ class Downloads:
             base, head = b"", named.commit
 
         async with self.slots.take("archives"):
-            preview = await self.previews.of(view, base, head, dots) if base else Preview(base)
+            preview = await self.previews.of(view, base, head, dots) if base else DiffSides(base)
             stream = streams.PatchFile(
                 base if kind == b"patch" else preview.old,
                 head,
@@ -319,15 +321,17 @@ def _as_text(charset: str | None) -> dict[str, str]:
     return {"Content-Type": _text_type(charset)}
 
 
-def _described(spot: Spot, charset: str | None) -> dict[str, str]:
+def _described(location: TreeLocation, charset: str | None) -> dict[str, str]:
     """Returns a raw file's content headers. HTML and scripts are served as plain text."""
-    picture_type = "" if spot.pointer and not _wants_lfs(spot.page) else spot.picture_type
+    picture_type = (
+        "" if location.pointer and not _wants_lfs(location.page) else location.picture_type
+    )
     kind, use = picture_type or _text_type(charset), "inline"
     if not picture_type and charset in (None, "utf-32"):  # browsers do not read UTF-32
         kind, use = "application/octet-stream", "attachment"
-    if spot.page.param("download"):
+    if location.page.param("download"):
         use = "attachment"
-    return {"Content-Type": kind, "Content-Disposition": _disposition(use, spot.entry.name)}
+    return {"Content-Type": kind, "Content-Disposition": _disposition(use, location.entry.name)}
 
 
 def _disposition(use: str, name: bytes) -> str:

@@ -45,7 +45,7 @@ class Problem(NamedTuple):
     links: _Links
 
 
-async def error_answer(page: Page, error: QuorepoError) -> web.Response:
+async def error_page(page: Page, error: QuorepoError) -> web.Response:
     """Returns an error page to a browser. Other clients get the same text and challenge as git."""
     is_anonymous = isinstance(error, Unauthenticated)
     if not is_browser(page.request) or (is_anonymous and "Authorization" in page.request.headers):

@@ -20,10 +20,10 @@ from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.web.diff_rows import Colours, excerpts_of
-from quorepo.rpc.edge.web.kept_answers import KeptAnswers
-from quorepo.rpc.edge.web.line_marks import Marks
+from quorepo.rpc.edge.web.line_marks import LineSelection
+from quorepo.rpc.edge.web.locations import LINK_MODE, TreeLocation
 from quorepo.rpc.edge.web.optional_answers import optional_answer
-from quorepo.rpc.edge.web.spots import LINK_MODE, Spot
+from quorepo.rpc.edge.web.result_cache import ResultCache
 from quorepo.storage.history.blame.file_lines import LinesFrom
 from quorepo.storage.history.diff.charsets import charset_of, readable_charset
 from quorepo.storage.history.diff.diff_pages import FileDiff
@@ -109,7 +109,7 @@ class Code:
         """The line number at which the previous page of a large file begins."""
         return max(1, self.first_line - _PART_STEP)
 
-    def numbered(self, numbers: range, marks: Marks) -> Markup:
+    def numbered(self, numbers: range, marks: LineSelection) -> Markup:
         """Renders some lines with their numbers. A template would take ten times as long.
 
         The first marked line gets the focus, so a URL without a fragment scrolls there too.
@@ -127,11 +127,13 @@ class Code:
         return Markup("".join(rows))  # noqa: S704  lines have passed `file_html`, and links `quote`
 
 
-def is_markdown(spot: Spot) -> bool:
+def is_markdown(location: TreeLocation) -> bool:
     """Returns whether the file that a web page shows has a Markdown file name, and is not a
     symbolic link.
     """
-    return spot.entry.name.lower().endswith(MARKDOWN_ENDINGS) and spot.entry.mode != LINK_MODE
+    return (
+        location.entry.name.lower().endswith(MARKDOWN_ENDINGS) and location.entry.mode != LINK_MODE
+    )
 
 
 class FileTexts:
@@ -149,24 +151,26 @@ class FileTexts:
         self._history = history
         self._lfs_files = lfs_files
         self._states = states
-        self._code: KeptAnswers[Code] = KeptAnswers(memory, _KEPT_BYTES)
-        self._colours: KeptAnswers[Colours] = KeptAnswers(memory, _KEPT_BYTES // 2)
-        self._documents: KeptAnswers[str] = KeptAnswers(memory, _KEPT_BYTES // 2)
-        self._paused_until: KeptAnswers[float] = KeptAnswers(memory, _KEPT_BYTES // 16)
+        self._code: ResultCache[Code] = ResultCache(memory, _KEPT_BYTES)
+        self._colours: ResultCache[Colours] = ResultCache(memory, _KEPT_BYTES // 2)
+        self._documents: ResultCache[str] = ResultCache(memory, _KEPT_BYTES // 2)
+        self._paused_until: ResultCache[float] = ResultCache(memory, _KEPT_BYTES // 16)
 
-    async def read(self, spot: Spot, *, forces_text: bool = False, for_line: bool = False) -> Text:
+    async def read(
+        self, location: TreeLocation, *, forces_text: bool = False, for_line: bool = False
+    ) -> Text:
         """Reads the start of a file's text; for an LFS pointer, that of its LFS file.
 
         `for_line`: a link names a line, so any file that a search reads is small enough. Raises
         DamagedPack.
         """
         text_of = functools.partial(_text_of, forces_text=forces_text)
-        view, pointer = spot.page.view, spot.pointer
+        view, pointer = location.page.view, location.pointer
         if pointer is None:
-            if spot.size > max(_READ_BYTES_MAX, self._api.search_bytes_max if for_line else 0):
+            if location.size > max(_READ_BYTES_MAX, self._api.search_bytes_max if for_line else 0):
                 return Text("large")
             return await self._states.in_thread(
-                lambda: text_of(start_of(view.packs, spot.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
+                lambda: text_of(start_of(view.packs, location.entry.oid, _SHOWN_BYTES_MAX + 1)[1])
             )
         if not pointer.size:  # git-lfs uploads no empty file
             return Text()
@@ -176,41 +180,43 @@ class FileTexts:
             pieces = [piece async for piece in file.pieces(0, _SHOWN_BYTES_MAX + 1)]
         return text_of(b"".join(pieces))
 
-    async def part(self, spot: Spot, start: Text, first_line: int, marked: range) -> Code:
+    async def part(
+        self, location: TreeLocation, start: Text, first_line: int, marked: range
+    ) -> Code:
         """Returns the highlighted part of a file that its web page shows: from `first_line`, or if
         that is 0, around the lines `marked`.
 
         `start` comes from `read`. It is also the result for a line that the file lacks, and for an
         LFS file.
         """
-        if first_line > 1 and not spot.pointer:
-            later = await self._text_from(spot, start, first_line)
-            code = await self._code_of(spot, later if later.content else start)
-        elif marked and not (first_line or spot.pointer):
-            code = await self._part_around(spot, start, marked)
+        if first_line > 1 and not location.pointer:
+            later = await self._text_from(location, start, first_line)
+            code = await self._code_of(location, later if later.content else start)
+        elif marked and not (first_line or location.pointer):
+            code = await self._part_around(location, start, marked)
         else:
-            code = await self._code_of(spot, start)
+            code = await self._code_of(location, start)
 
         cut = sorted(number for number in code.cut_lines if number in marked)
         if not cut:
             return code
         text = start
         if cut[-1] > len(start.lines):
-            text = await self._text_from(spot, start, cut[0], whole_lines=True)
-        name = spot.entry.name.decode(errors="replace")
+            text = await self._text_from(location, start, cut[0], whole_lines=True)
+        name = location.entry.name.decode(errors="replace")
         return await self._states.in_thread(lambda: _with_whole_lines(code, cut, name, text))
 
-    async def _part_around(self, spot: Spot, start: Text, marked: range) -> Code:
+    async def _part_around(self, location: TreeLocation, start: Text, marked: range) -> Code:
         """Returns a part with the first marked line, and as many of the others as fit."""
-        best = await self._code_of(spot, start)
+        best = await self._code_of(location, start)
         line = marked[0]
         near = max(1, line - _LINES_BEFORE)
         for first in dict.fromkeys((near - (near - 1) % _PART_STEP, near)):
             if marked[-1] in best.numbers or not best.has_more:
                 break
-            text = await self._text_from(spot, start, first)
+            text = await self._text_from(location, start, first)
             if line < first + len(text.lines):
-                code = await self._code_of(spot, text)
+                code = await self._code_of(location, text)
                 if line in code.numbers:
                     best = code
             elif not text.is_cut:
@@ -218,25 +224,25 @@ class FileTexts:
         return best
 
     async def _text_from(
-        self, spot: Spot, start: Text, first_line: int, *, whole_lines: bool = False
+        self, location: TreeLocation, start: Text, first_line: int, *, whole_lines: bool = False
     ) -> Text:
         # One character too many shows that a line is truncated, and each has up to four bytes.
         line_bytes_max = _SHOWN_BYTES_MAX if whole_lines else 4 * (_LINE_LENGTH_MAX + 2)
         limits = line_bytes_max, _SHOWN_BYTES_MAX
-        query = LinesFrom(spot.entry.oid, start.charset or "utf-8", first_line, *limits)
+        query = LinesFrom(location.entry.oid, start.charset or "utf-8", first_line, *limits)
 
         def finish(_: object, content: bytes) -> Text:
             return dataclasses.replace(_decoded(content, ""), first_line=first_line)
 
-        view, timeout_s = spot.page.view, self._api.read_timeout_s
+        view, timeout_s = location.page.view, self._api.read_timeout_s
         return await self._history.ask(view, LinesFrom, lambda _: query, finish, timeout_s)
 
-    async def _code_of(self, spot: Spot, text: Text) -> Code:
+    async def _code_of(self, location: TreeLocation, text: Text) -> Code:
         """Returns a file's lines as HTML, highlighted if a worker manages that in time."""
         key = (
-            spot.entry.oid,
-            spot.entry.name,
-            spot.pointer is None,
+            location.entry.oid,
+            location.entry.name,
+            location.pointer is None,
             text.first_line,
             len(text.content),
         )
@@ -244,9 +250,9 @@ class FileTexts:
             return kept
         whole = text.lines
         lines = [line[:_LINE_LENGTH_MAX] for line in whole[:_SHOWN_LINES_MAX]]
-        name = spot.entry.name.decode(errors="replace")
+        name = location.entry.name.decode(errors="replace")
         query = Highlight(name, lines, _CPU_S)
-        answer = await optional_answer(self._history, spot.page.view, query)
+        answer = await optional_answer(self._history, location.page.view, query)
         found = answer[0] if answer else Highlighted()
         marked = found.lines or await self._states.in_thread(
             lambda: [file_html(name, line) for line in lines]
@@ -290,24 +296,30 @@ class FileTexts:
         self._colours.keep(key, colours, size)
         return colours
 
-    async def document(self, spot: Spot, text: Text, link: Spot | None = None) -> Markup | None:
+    async def document(
+        self, location: TreeLocation, text: Text, link: TreeLocation | None = None
+    ) -> Markup | None:
         """Returns a Markdown file rendered as HTML. None for other files, and if no worker manages
         that in time.
 
         As on GitHub, relative URLs start at the symbolic `link` that led to the file.
         """
-        if not is_markdown(spot) or not text.content:
+        if not is_markdown(location) or not text.content:
             return None
-        page, folder = spot.page, posixpath.dirname((link or spot).entry.path)
+        page, folder = location.page, posixpath.dirname((link or location).entry.path)
         links = Links(
-            spot.url("blob", b""), spot.url("raw", b""), folder, page.url(), page.urls.home()
+            location.url("blob", b""),
+            location.url("raw", b""),
+            folder,
+            page.url(),
+            page.urls.home(),
         )
-        key = spot.entry.oid, links
+        key = location.entry.oid, links
         if (rendered := self._documents.get(key)) is None:
             if time.monotonic() < (self._paused_until.get(key) or 0):
                 return None
             query = RenderMarkdown(text.content, links, _CPU_S)
-            if (answer := await optional_answer(self._history, spot.page.view, query)) is None:
+            if (answer := await optional_answer(self._history, location.page.view, query)) is None:
                 self._paused_until.keep(key, time.monotonic() + _PAUSE_S, 0)
                 return None
             rendered = answer[0] or ""

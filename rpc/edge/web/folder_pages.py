@@ -15,9 +15,9 @@ from quorepo.rpc.edge.reads.objects import GITLINK_MODE, TREE_MODE
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.web.file_texts import FileTexts
 from quorepo.rpc.edge.web.last_commits import LastCommits
+from quorepo.rpc.edge.web.locations import LINK_MODE, LocationResolver, TreeLocation, link_target
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.rpc.edge.web.spots import LINK_MODE, Spot, Spots, link_target
 from quorepo.rpc.edge.web.submodules import submodules
 from quorepo.storage.history.history_source import History, mode_number
 from quorepo.storage.history.queries import FolderPage, PageOfFolder
@@ -35,8 +35,8 @@ class _Row(NamedTuple):
 
 
 class _Readme(NamedTuple):
-    named: Spot  # the file, or a symbolic link to it
-    file: Spot
+    named: TreeLocation  # the file, or a symbolic link to it
+    file: TreeLocation
 
 
 class _Listing(NamedTuple):
@@ -52,7 +52,7 @@ class FolderPages:
     history: HistoryReads
     last_commits: LastCommits
     reads: Reads
-    spots: Spots
+    locations: LocationResolver
     texts: FileTexts
     api: ApiSection
 
@@ -66,19 +66,19 @@ class FolderPages:
         if not page.rest and head_of(page.view) is None:
             return await page.render("no_files.html", choices=choices)
 
-        spot = await self.spots.entry_or_redirect(page)
-        if isinstance(spot, str):
-            return page.redirect(spot)
-        if spot.entry.type != TREE:
-            return page.redirect(spot.url("blob"))
+        location = await self.locations.entry_or_redirect(page)
+        if isinstance(location, str):
+            return page.redirect(location)
+        if location.entry.type != TREE:
+            return page.redirect(location.url("blob"))
 
         number = max(1, page.number("page", 1, 1_000_000))
         start = (number - 1) * _PAGE_ENTRIES
         rows, count, readme = await self.history.ask(
             page.view,
             PageOfFolder,
-            lambda _: PageOfFolder(spot.entry.oid, start, _PAGE_ENTRIES),
-            lambda history, found: _listing(history, spot, found),
+            lambda _: PageOfFolder(location.entry.oid, start, _PAGE_ENTRIES),
+            lambda history, found: _listing(history, location, found),
             self.api.read_timeout_s,
         )
         names = [row.name for row in rows]
@@ -86,15 +86,19 @@ class FolderPages:
 
         return await page.render(
             "folder.html",
-            spot=spot,
+            location=location,
             choices=choices,
             rows=rows,
             start=start,
             count=count,
-            previous_url=spot.url("tree", page=str(number - 1)) if start else "",
-            next_url=spot.url("tree", page=str(number + 1)) if start + len(rows) < count else "",
-            latest=await self.last_commits.of_entry(spot),
-            commits=await self.last_commits.of_names(spot, spot.entry.path, names) if names else {},
+            previous_url=location.url("tree", page=str(number - 1)) if start else "",
+            next_url=location.url("tree", page=str(number + 1))
+            if start + len(rows) < count
+            else "",
+            latest=await self.last_commits.of_entry(location),
+            commits=await self.last_commits.of_names(location, location.entry.path, names)
+            if names
+            else {},
             readme=shown_readme,
         )
 
@@ -103,19 +107,19 @@ class FolderPages:
         if not text.content:
             return None
         document = await self.texts.document(readme.file, text, readme.named)
-        return {"spot": readme.file, "text": text, "document": document}
+        return {"location": readme.file, "text": text, "document": document}
 
 
-def _listing(history: History, spot: Spot, found: FolderPage) -> _Listing:
+def _listing(history: History, location: TreeLocation, found: FolderPage) -> _Listing:
     """Returns the rows for a page of a folder's entries, and the folder's README."""
     modes = [mode_number(mode) for _, mode, _ in found.entries]
-    modules = submodules(history, spot.page, spot.root) if GITLINK_MODE in modes else {}
-    tree_url, blob_url = spot.url("tree"), spot.url("blob")
+    modules = submodules(history, location.page, location.root) if GITLINK_MODE in modes else {}
+    tree_url, blob_url = location.url("tree"), location.url("blob")
     rows = []
     for (name, _, oid), mode in zip(found.entries, modes, strict=True):
         end = "/" + quote_from_bytes(name)
         if mode == GITLINK_MODE:
-            module = modules.get(posixpath.join(spot.entry.path, name))
+            module = modules.get(posixpath.join(location.entry.path, name))
             url = module.url if module else ""
             rows.append(_Row(name, "submodule", url, b"@ " + oid.hex()[:8].encode()))
         elif mode == LINK_MODE:
@@ -125,19 +129,19 @@ def _listing(history: History, spot: Spot, found: FolderPage) -> _Listing:
             rows.append(_Row(name, "folder", tree_url + end))
         else:
             rows.append(_Row(name, "file", blob_url + end))
-    return _Listing(rows, found.total, _readme_for(history, spot))
+    return _Listing(rows, found.total, _readme_for(history, location))
 
 
-def _readme_for(history: History, spot: Spot) -> _Readme | None:
+def _readme_for(history: History, location: TreeLocation) -> _Readme | None:
     """The README that a folder's page shows. The root has three places, in GitHub's order."""
-    for path in [spot.entry.path] if spot.entry.path else [b".github", b"", b"docs"]:
-        folder, rest = spot.towards(history, path)
+    for path in [location.entry.path] if location.entry.path else [b".github", b"", b"docs"]:
+        folder, rest = location.deepest_existing(history, path)
         if not rest and folder.entry.type == TREE and (found := _readme_in(history, folder)):
             return found
     return None
 
 
-def _readme_in(history: History, folder: Spot) -> _Readme | None:
+def _readme_in(history: History, folder: TreeLocation) -> _Readme | None:
     """Finds a folder's best README."""
     for name in readme_names(history, folder.entry.oid):
         named = folder.at(history, posixpath.join(folder.entry.path, name))

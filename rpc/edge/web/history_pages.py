@@ -19,7 +19,7 @@ from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name,
 from quorepo.rpc.edge.web.changed_words import ChangedWords
 from quorepo.rpc.edge.web.commit_notes import NOTES_REF, notes_of
 from quorepo.rpc.edge.web.commit_summaries import listed_summary_of, summary_of
-from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared, place_of
+from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared, repository_prefix
 from quorepo.rpc.edge.web.diff_pictures import diff_pictures
 from quorepo.rpc.edge.web.diff_rows import diff_rows
 from quorepo.rpc.edge.web.downloads import Downloads
@@ -149,7 +149,7 @@ class HistoryPages:
     ) -> dict[str, Any]:
         """The values for `compare.html`. Its links are pinned, because a push renumbers files."""
         ends = await self._heads.ends(page, names)
-        base, head, place = ends.base, ends.head, place_of(names[1])
+        base, head, place = ends.base, ends.head, repository_prefix(names[1])
         is_later = bool(page.param("start") or page.param("file"))
         preview = await self._previews.of(head.view, base, head.commit, dots, warns=not is_later)
         ahead, behind = await self._ask(head.view, Diverging(head.commit, base, 0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import re
 
-from quorepo.rpc.edge.web.spots import Spot
+from quorepo.rpc.edge.web.locations import TreeLocation
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import BLOB
 
@@ -14,15 +14,15 @@ _FILE_BYTES_MAX = 512 * 1024
 _FULL_ID = re.compile(rb"[0-9a-fA-F]{40}|[0-9a-fA-F]{64}")
 
 
-def ignored_commits(history: History, spot: Spot) -> list[bytes]:
+def ignored_commits(history: History, location: TreeLocation) -> list[bytes]:
     """Returns the commit ids in `.git-blame-ignore-revs` at the commit that the page shows; none if
     the file is too large.
 
     Lines without a full id are skipped. Reads packs.
     """
-    if not history.child(spot.root, IGNORE_FILE):
+    if not history.child(location.root, IGNORE_FILE):
         return []
-    file = spot.at(history, IGNORE_FILE).followed(history)
+    file = location.at(history, IGNORE_FILE).followed(history)
     if file is None or file.entry.type != BLOB or file.size > _FILE_BYTES_MAX:
         return []
 

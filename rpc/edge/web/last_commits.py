@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.reads.history import HistoryReads
-from quorepo.rpc.edge.web.commit_summaries import Summary, listed_summary_of
-from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.commit_summaries import CommitSummary, listed_summary_of
+from quorepo.rpc.edge.web.locations import TreeLocation
 from quorepo.rpc.edge.web.optional_answers import optional_answer
-from quorepo.rpc.edge.web.spots import Spot
+from quorepo.rpc.edge.web.result_cache import ResultCache
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.folder_commits import FolderCommits, FolderProgress
 
@@ -21,7 +21,7 @@ _KEPT_BYTES = 8 * 1024 * 1024
 _NAME_BYTES = 700  # about what a name and its commit take in memory
 
 
-def summaries(history: History, oids: Iterable[bytes]) -> dict[bytes, Summary]:
+def summaries(history: History, oids: Iterable[bytes]) -> dict[bytes, CommitSummary]:
     """Summarizes commits, without their bodies because the results are cached. Reads packs."""
     return {oid: listed_summary_of(history, oid)._replace(body=b"") for oid in set(oids)}
 
@@ -31,29 +31,33 @@ class LastCommits:
 
     def __init__(self, history: HistoryReads, memory: MemoryCaches) -> None:
         self._history = history
-        self._kept: KeptAnswers[tuple[FolderProgress, dict[bytes, Summary]]]
-        self._kept = KeptAnswers(memory, _KEPT_BYTES)
+        self._kept: ResultCache[tuple[FolderProgress, dict[bytes, CommitSummary]]]
+        self._kept = ResultCache(memory, _KEPT_BYTES)
 
-    async def of_entry(self, spot: Spot) -> Summary | None:
+    async def of_entry(self, location: TreeLocation) -> CommitSummary | None:
         """Returns the last commit that changed the page's file or folder."""
-        if not spot.entry.path:
+        if not location.entry.path:
             found = await self._history.read(
-                spot.page.view, lambda history: summaries(history, [spot.commit]), small=True
+                location.page.view,
+                lambda history: summaries(history, [location.commit]),
+                small=True,
             )
-            return found[spot.commit]
-        folder, _, name = spot.entry.path.rpartition(b"/")
-        return (await self.of_names(spot, folder, [name])).get(name)
+            return found[location.commit]
+        folder, _, name = location.entry.path.rpartition(b"/")
+        return (await self.of_names(location, folder, [name])).get(name)
 
-    async def of_names(self, spot: Spot, folder: bytes, names: list[bytes]) -> dict[bytes, Summary]:
+    async def of_names(
+        self, location: TreeLocation, folder: bytes, names: list[bytes]
+    ) -> dict[bytes, CommitSummary]:
         """Returns the last commit for each name, but omits those not found in time."""
-        view = spot.page.view
+        view = location.page.view
         latest = view.repository_id, folder, names[0] if len(names) == 1 else b""
-        exact = latest, spot.commit, names[0], len(names)
+        exact = latest, location.commit, names[0], len(names)
         kept = self._kept.get(exact)
         if kept is not None and not kept[0].pending:
             return kept[1]
         earlier = kept or self._kept.get(latest)
-        query = FolderCommits(spot.commit, folder, names, _SEARCH_S, earlier and earlier[0])
+        query = FolderCommits(location.commit, folder, names, _SEARCH_S, earlier and earlier[0])
         if (answer := await optional_answer(self._history, view, query)) is None:
             return kept[1] if kept else {}
         [traced] = answer

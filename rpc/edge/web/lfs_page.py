@@ -15,9 +15,9 @@ from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.states import States
+from quorepo.rpc.edge.web.locations import LocationResolver, TreeLocation
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.rpc.edge.web.spots import Spot, Spots
 from quorepo.storage.errors import NotFound
 from quorepo.storage.history import queries
 from quorepo.storage.packs.packfile import TREE
@@ -32,7 +32,7 @@ class LfsPage:
     history: HistoryReads
     lfs_files: LfsFiles
     states: States
-    spots: Spots
+    locations: LocationResolver
     api: ApiSection
 
     def routes(self) -> list[Route]:
@@ -45,8 +45,8 @@ class LfsPage:
         after = page.param_bytes("after")
         first_lock = page.param("locks")
 
-        spot = await self.spots.of(page) if page.rest or head_of(view) else None
-        found = await self._pointers(spot, after)
+        location = await self.locations.of(page) if page.rest or head_of(view) else None
+        found = await self._pointers(location, after)
         files = [(blob.entry.path, blob.pointer) for blob in found.items if blob.pointer]
         stored = await self.lfs_files.sizes(view, {each.oid for _, each in files})
 
@@ -62,7 +62,7 @@ class LfsPage:
 
         return await page.render(
             "lfs.html",
-            spot=spot,
+            location=location,
             choices=await ref_choices(self.states, view),
             files=files,
             stored=stored,
@@ -73,15 +73,19 @@ class LfsPage:
             totals=totals if page.may_write else None,  # they count hidden and deleted refs too
         )
 
-    async def _pointers(self, spot: Spot | None, after: bytes) -> queries.Page[queries.SizedBlob]:
+    async def _pointers(
+        self, location: TreeLocation | None, after: bytes
+    ) -> queries.Page[queries.SizedBlob]:
         """Returns one page of the LFS pointers below a folder; without a folder, an empty page."""
-        if spot is None:
+        if location is None:
             return queries.Page([])
-        if spot.entry.type != TREE:
+        if location.entry.type != TREE:
             raise NotFound("this path is not a folder")
 
-        view = spot.page.view
-        asked = queries.Blobs(spot.entry.oid, spot.entry.path, after, _PAGE_ROWS, lfs_only=True)
+        view = location.page.view
+        asked = queries.Blobs(
+            location.entry.oid, location.entry.path, after, _PAGE_ROWS, lfs_only=True
+        )
         return await self.history.ask(
             view, queries.Blobs, lambda _: asked, lambda _, got: got, self.api.read_timeout_s
         )

@@ -1,7 +1,7 @@
 """The lines that a URL highlights on a file's web page, and the links that preserve that selection.
 
-Marks are in the query (`?lines=2-4`), because a server never sees a URL's fragment and could not
-pass it on. The fragment (`#L2`) only scrolls.
+The lines are in the query (`?lines=2-4`), because a server never sees a URL's fragment and could
+not pass it on. The fragment (`#L2`) only scrolls.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import dataclasses
 import functools
 import re
 
+from quorepo.rpc.edge.web.locations import TreeLocation
 from quorepo.rpc.edge.web.page import Page
-from quorepo.rpc.edge.web.spots import Spot
 from quorepo.rpc.edge.web.urls import query_of
 
 _LINES = re.compile(r"#?L?([1-9][0-9]{0,8})(?: *- *L?([1-9][0-9]{0,8}))?", re.IGNORECASE)
@@ -25,7 +25,7 @@ def lines_text(first: int, last: int) -> str:
 
 
 @dataclasses.dataclass(frozen=True)
-class Marks:
+class LineSelection:
     """The lines of a file that a web page's URL highlights with `?lines=`, counted from 1. `lines`
     may be empty.
     """
@@ -35,7 +35,7 @@ class Marks:
     lines: range
 
     @classmethod
-    def of(cls, page: Page, route: str) -> Marks:
+    def of(cls, page: Page, route: str) -> LineSelection:
         """Reads `?lines=`: `2`, `2-4`, or `L2-L4` as GitHub writes it. Other text marks nothing."""
         found = _LINES.fullmatch(page.param("lines").strip())
         ends = [int(end) for end in found.groups() if end] if found else []
@@ -57,17 +57,17 @@ class Marks:
             if (given := self.page.param(name)) and value in (given, "1")  # any text means "1"
         }
 
-    def url(self, spot: Spot, route: str, **query: str) -> str:
+    def url(self, location: TreeLocation, route: str, **query: str) -> str:
         """Returns the URL of another page of the same file, such as its blame, that keeps the
         position in the file.
         """
-        return spot.url(route, None, **query, **self._place) + self._fragment
+        return location.url(route, None, **query, **self._place) + self._fragment
 
-    def permalink(self, spot: Spot) -> str:
+    def permalink(self, location: TreeLocation) -> str:
         """Returns the URL of this file's web page with the same highlighted lines, and with the
         commit id in place of a ref name.
         """
-        return spot.permalink(self.route, **self.options, **self._place) + self._fragment
+        return location.permalink(self.route, **self.options, **self._place) + self._fragment
 
     def number_links(self, numbers: range) -> list[str]:
         """Returns, for each line number on a file's web page, the relative URL that it links to.

@@ -23,7 +23,7 @@ _WAIT_S = 10.0
 _UNCHECKED = "the trial merge failed or exceeded its limits, so its warnings are missing"
 
 
-class Preview(NamedTuple):
+class DiffSides(NamedTuple):
     """What the compare page diffs: the commit `old` against the tree of a trial merge (`merged`),
     or, without one, against the compared head commit.
     """
@@ -47,7 +47,7 @@ class MergePreviews:
 
     async def of(
         self, view: RepositoryView, base: bytes, head: bytes, dots: bytes, *, warns: bool = False
-    ) -> Preview:
+    ) -> DiffSides:
         """Returns the two sides of the diff for `BASE...HEAD` or `BASE..HEAD`; for three dots it
         tries a merge of `head` into `base`. Two dots and unrelated commits are compared directly.
 
@@ -58,18 +58,18 @@ class MergePreviews:
             view, MergeBases, lambda _: query, lambda _, found: found, self._api.read_timeout_s
         )
         if dots == b".." or not bases:
-            return Preview(base, is_related=bool(bases))
+            return DiffSides(base, is_related=bool(bases))
         if head in bases or (base in bases and not warns):  # there is nothing to merge
-            return Preview(bases[0])
+            return DiffSides(bases[0])
 
         job = TryMerge(base, head, self._folder / f"merge-{uuid.uuid4().hex}")
         answer = await optional_answer(self._history, view, job, _WAIT_S)
         trial = answer[0] if answer else Trial()
         if base in bases:
-            return Preview(base, merge_warnings=trial.warnings if answer else [_UNCHECKED])
+            return DiffSides(base, merge_warnings=trial.warnings if answer else [_UNCHECKED])
         if trial.merged:
-            return Preview(base, merged=trial.merged, merge_warnings=trial.warnings)
-        return Preview(
+            return DiffSides(base, merged=trial.merged, merge_warnings=trial.warnings)
+        return DiffSides(
             bases[0],
             warning=_warning(trial.conflict_count, len(bases)),
             conflicts=trial.conflicts,

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.reads.visible_commits import spelling
 from quorepo.rpc.edge.web.commit_summaries import (
-    Summary,
+    CommitSummary,
     TagSummary,
     listed_summary_of,
     tag_summary_of,
@@ -48,7 +48,7 @@ class ListedRef(NamedTuple):
     full_name: bytes
     name: bytes
     spelled: bytes  # for links
-    commit: Summary | None
+    commit: CommitSummary | None
     tag: TagSummary | None  # of an annotated tag
 
 

@@ -12,9 +12,9 @@ from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.objects import entry_at, normal_path
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.visible_commits import VisibleCommits, default_name
+from quorepo.rpc.edge.web.locations import pointer_of
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
-from quorepo.rpc.edge.web.spots import pointer_of
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import NamedFiles, Page, Search

@@ -35,11 +35,11 @@ from quorepo.rpc.edge.request.read_slots import AnonymousSlotsFull, ReadSlots
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.rpc.edge.web.answers import add_headers, robots, static_file
 from quorepo.rpc.edge.web.compared_heads import with_head_at
-from quorepo.rpc.edge.web.error_pages import error_answer
+from quorepo.rpc.edge.web.error_pages import error_page
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
 from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.sign_in import SignIn
-from quorepo.rpc.edge.web.urls import Urls, kept_prefix
+from quorepo.rpc.edge.web.urls import Urls, unstripped_prefix
 from quorepo.rpc.edge.writes.repository_expiries import expiry_times_ms
 from quorepo.storage.errors import (
     RENAMED_TO,
@@ -192,7 +192,7 @@ class Site:
         return normalize_path(before.decode("utf-8", "surrogateescape").strip("/"))
 
     def _raw_path(self, request: web.Request) -> str:
-        prefix = kept_prefix(request, self._advertise.public_url)
+        prefix = unstripped_prefix(request, self._advertise.public_url)
         return request.rel_url.raw_path.removeprefix(prefix)
 
     @staticmethod
@@ -205,7 +205,9 @@ class Site:
         self, request: web.Request, name: str, serve: _Serve, *, is_file: bool = False
     ) -> web.StreamResponse:
         public_url, started = self._advertise.public_url, time.monotonic()
-        urls = Urls(base_url(request, public_url), public_url, kept_prefix(request, public_url))
+        urls = Urls(
+            base_url(request, public_url), public_url, unstripped_prefix(request, public_url)
+        )
         page = Page(request, ANONYMOUS, urls)
         request[PAGE_HEADERS] = lambda response: add_headers(
             response, is_private=bool(page.identity.user), is_file=is_file
@@ -226,7 +228,7 @@ class Site:
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # the error would pass for a part of the file
             is_file = False
-            response = await error_answer(page, error)
+            response = await error_page(page, error)
         finally:
             page.opened = None  # the request outlives this call, and must not keep packs open
         self._metrics.page_seconds.labels(name).observe(time.monotonic() - started)

@@ -9,7 +9,7 @@ from aiohttp import web
 Value = str | bytes | int | None
 
 
-def kept_prefix(request: web.Request, public_url: str) -> str:
+def unstripped_prefix(request: web.Request, public_url: str) -> str:
     """Returns the sub-path of `public_url` if no proxy has stripped it from the request's path, as
     when a visitor follows our links at the node's own address; else "". Behind a load balancer,
     that prefix is a repository folder.
@@ -29,7 +29,7 @@ class Urls:
     """
 
     def __init__(self, base: str, public_url: str, kept: str) -> None:
-        self.kept = kept  # see `kept_prefix`
+        self.kept = kept  # see `unstripped_prefix`
         self.base = base  # with scheme, host and sub-path, for text that a visitor copies
         self.prefix = urlsplit(public_url).path
 

@@ -19,7 +19,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.webhooks.github_events import GithubEvents, Message
-from quorepo.rpc.edge.webhooks.pages import Due, Pages
+from quorepo.rpc.edge.webhooks.pages import Pages, PendingDelivery
 from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.rpc.edge.webhooks.signatures import signed_headers
 from quorepo.storage.errors import NotFound, PermissionDenied, Unavailable
@@ -34,7 +34,7 @@ class Purged(NotFound):
     """Raised when a webhook payload cannot be built, because a purge has erased its refs."""
 
 
-def delivery_of(due: Due) -> Delivery:
+def delivery_of(due: PendingDelivery) -> Delivery:
     """Converts a pending delivery to the message that listings show before its first attempt."""
     return Delivery(
         id=due.id,
@@ -106,7 +106,10 @@ class Deliverer:
         return former_role_on(self._directory, identity.account, resource) != "none"
 
     async def send(
-        self, webhook: Webhook, due: Due, around: AbstractContextManager[None] = _UNOBSERVED
+        self,
+        webhook: Webhook,
+        due: PendingDelivery,
+        around: AbstractContextManager[None] = _UNOBSERVED,
     ) -> bool:
         """Posts an event to a webhook's URL; returns False, and sends nothing, if the event has no
         webhook payload or the webhook's owner may not see it.

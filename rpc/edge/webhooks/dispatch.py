@@ -36,7 +36,7 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
-from quorepo.rpc.edge.webhooks.lease import Lease
+from quorepo.rpc.edge.webhooks.lease import LeaderLease
 from quorepo.rpc.edge.webhooks.outbox import Outbox
 from quorepo.rpc.edge.webhooks.pages import Pages
 from quorepo.rpc.edge.webhooks.routing import Routing
@@ -95,7 +95,7 @@ class Dispatch:
         self._node = node
         self._users_file = users_file
         self._health_checked_at = -_HEALTH_S
-        self._lease: Lease | None = None  # while this node is the sender
+        self._lease: LeaderLease | None = None  # while this node is the sender
         self.stuck: list[str] = []  # by the saved states, so every node names the same webhooks
         metrics.webhooks_paused.set_function(lambda: bool(self._lease and not self._lease.is_held))
 
@@ -157,7 +157,7 @@ class Dispatch:
         finished since the oldest pending one.
         """
         stream = await self._pages.stream()
-        lease = self._lease = Lease()
+        lease = self._lease = LeaderLease()
         try:
             async with asyncio.TaskGroup() as tasks:
                 routing = Routing(
@@ -177,7 +177,7 @@ class Dispatch:
         finally:
             self._lease = None
 
-    async def _keep_renewing(self, job: BackgroundJob, lease: Lease, term: int) -> None:
+    async def _keep_renewing(self, job: BackgroundJob, lease: LeaderLease, term: int) -> None:
         """Renews the lease whenever it can, until the term is over or no webhook is left."""
         while True:
             with job.suppress_cluster_faults():
@@ -194,7 +194,7 @@ class Dispatch:
 
             await asyncio.sleep(_LEAD_S)
 
-    async def _keep_saving(self, job: BackgroundJob, lease: Lease, routing: Routing) -> None:
+    async def _keep_saving(self, job: BackgroundJob, lease: LeaderLease, routing: Routing) -> None:
         idle_saved = time.monotonic()
         rechecks = Rechecks[Outbox](self._directory, self._users_file, *_NOT_OF_OWNERS)
         purge_index = await self._states.in_group(GROUP_STORAGE, last_purge_index)
@@ -303,7 +303,7 @@ class Dispatch:
         await self._access_changes.propose(change, self._origins.new(f"node:{self._node.name}"))
 
 
-async def _keep_routing(job: BackgroundJob, lease: Lease, routing: Routing) -> None:
+async def _keep_routing(job: BackgroundJob, lease: LeaderLease, routing: Routing) -> None:
     while True:
         await lease.wait()
         try:

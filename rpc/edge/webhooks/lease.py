@@ -14,7 +14,7 @@ class LeaseExpired(Exception):
     """
 
 
-class Lease:
+class LeaderLease:
     """A short lease on sending webhooks, which pauses the deliveries of a leader that may be
     partitioned. Lives in the edge's event loop.
 

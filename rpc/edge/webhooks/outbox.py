@@ -20,8 +20,8 @@ from quorepo.internal.v1.webhook_pb2 import WebhookState
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
 from quorepo.rpc.edge.events.event_cursors import Cursor
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer, Purged, delivery_of
-from quorepo.rpc.edge.webhooks.lease import Lease, LeaseExpired
-from quorepo.rpc.edge.webhooks.pages import Due
+from quorepo.rpc.edge.webhooks.lease import LeaderLease, LeaseExpired
+from quorepo.rpc.edge.webhooks.pages import PendingDelivery
 from quorepo.rpc.edge.webhooks.receivers import Receiver
 from quorepo.rpc.edge.webhooks.records import Webhook, encoded
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
@@ -44,7 +44,7 @@ class Outbox:
         self,
         deliverer: Deliverer,
         slots: DeliverySlots,
-        lease: Lease,
+        lease: LeaderLease,
         tasks: asyncio.TaskGroup,
         skips: Container[str],
         webhook: Webhook,
@@ -65,9 +65,11 @@ class Outbox:
         self.stopped = state.stopped
         self._finished = deque(state.finished, _LISTED)
         self._finished_before = {e.repository_id: e.delivery.id for e in reversed(state.finished)}
-        self._waiting: dict[str, Due] = {}  # by id, in the order of the history
+        self._waiting: dict[str, PendingDelivery] = {}  # by id, in the order of the history
         self._failing: dict[str, WebhookState.Entry] = {}
-        self._lanes: dict[str, tuple[deque[Due], asyncio.Task[None]]] = {}  # by repository
+        self._lanes: dict[
+            str, tuple[deque[PendingDelivery], asyncio.Task[None]]
+        ] = {}  # by repository
         self._interrupts: dict[str, asyncio.Timeout] = {}  # by id, for each lane's first delivery
 
     @functools.cached_property
@@ -94,7 +96,7 @@ class Outbox:
         """Returns the ids of the repositories that have pending or recently finished deliveries."""
         return {*self._lanes, *(entry.repository_id for entry in self._finished)}
 
-    def add(self, dues: list[Due]) -> None:
+    def add(self, dues: list[PendingDelivery]) -> None:
         """Queues the deliveries of one event behind those of its repository."""
         if not dues:
             return
@@ -161,7 +163,7 @@ class Outbox:
             del self._waiting[due.id]
         del self._lanes[key]
 
-    async def _deliver(self, due: Due, entry: WebhookState.Entry) -> bool:
+    async def _deliver(self, due: PendingDelivery, entry: WebhookState.Entry) -> bool:
         """Retries a delivery until it succeeds or is skipped; False if there is nothing to send."""
         if due.id not in self._skips:
             try:
@@ -175,7 +177,7 @@ class Outbox:
         entry.delivery.state = "skipped"
         return True
 
-    async def _retry(self, due: Due, entry: WebhookState.Entry) -> bool:
+    async def _retry(self, due: PendingDelivery, entry: WebhookState.Entry) -> bool:
         delivery, pause_s = entry.delivery, _PAUSE_S
         failures = 0  # only those of the receiver
         while True:
@@ -208,7 +210,7 @@ class Outbox:
             await asyncio.sleep(max(asked_s, pause_s * random.uniform(0.75, 1)))  # noqa: S311
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
-    async def _attempt(self, due: Due, failures: int) -> bool:
+    async def _attempt(self, due: PendingDelivery, failures: int) -> bool:
         """Sends a delivery once it has its slots and the lease. Returns and raises as `send`."""
         async with self._slots.take(self.webhook, self._receiver, due.event.path, failures):
             while True:

@@ -31,7 +31,7 @@ _IDS = uuid.UUID("6c1f0f0e-52b7-4b0c-9a55-0d6f3f1c7a39")
 _READS_ALL = Identity("", "admin")  # each owner's rights are checked when a delivery is sent
 
 
-class Item(NamedTuple):
+class PageEvent(NamedTuple):
     """One event of the history, with the cursors before and after it."""
 
     before: Cursor
@@ -69,12 +69,12 @@ class Item(NamedTuple):
 class Page(NamedTuple):
     """A batch of events from the history, up to the cursor `end`."""
 
-    items: list[Item]
+    items: list[PageEvent]
     end: Cursor
     has_more: bool
 
 
-class Due(NamedTuple):
+class PendingDelivery(NamedTuple):
     """A pending webhook delivery: one request to one receiver."""
 
     id: str
@@ -146,7 +146,7 @@ class Pages:
                     break
         items = await self._reads.states.in_group(
             GROUP_DIRECTORY,
-            lambda state: [Item(*each, _path_then(state, each[2])) for each in found],
+            lambda state: [PageEvent(*each, _path_then(state, each[2])) for each in found],
         )
         return Page(items, stream.cursor, is_full or stream.has_more)
 
@@ -156,7 +156,7 @@ class Pages:
             GROUP_STORAGE, lambda storage: {key for key in keys if is_purged(storage, key)}
         )
 
-    async def erased(self, page: Page) -> list[Item]:
+    async def erased(self, page: Page) -> list[PageEvent]:
         """Returns the page's ref events whose details were erased because their repository was
         purged.
         """
@@ -168,7 +168,7 @@ class Pages:
         purged = await self.purged({item.event.repository_id for item in empty}) if empty else ()
         return [item for item in empty if item.event.repository_id in purged]
 
-    def due(self, webhook: Webhook, item: Item) -> Iterator[Due]:
+    def due(self, webhook: Webhook, item: PageEvent) -> Iterator[PendingDelivery]:
         """Yields the deliveries of an event that the webhook's scope covers."""
         event, stored = item.event, webhook.stored
         # A webhook of another scope may have the same id, and its skips must not count here.
@@ -182,9 +182,11 @@ class Pages:
             for change in event.ref_changes if "push" in stored.events else ():
                 if pattern.match(change.name) and not is_hidden(change.name, hidden):
                     name = str(uuid.uuid5(_IDS, key + change.name.hex()))
-                    yield Due(name, item.before, event, change, item.path_then)
+                    yield PendingDelivery(name, item.before, event, change, item.path_then)
         elif "repository" in stored.events and event.kind != Event.KIND_PACKS_CHANGED:
-            yield Due(str(uuid.uuid5(_IDS, key)), item.before, event, None, item.path_then)
+            yield PendingDelivery(
+                str(uuid.uuid5(_IDS, key)), item.before, event, None, item.path_then
+            )
 
 
 def _path_then(directory: Connection, event: Event) -> str:

@@ -15,9 +15,9 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.webhooks import checkpoints, records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer
-from quorepo.rpc.edge.webhooks.lease import Lease
+from quorepo.rpc.edge.webhooks.lease import LeaderLease
 from quorepo.rpc.edge.webhooks.outbox import Outbox
-from quorepo.rpc.edge.webhooks.pages import Item, Page, Pages
+from quorepo.rpc.edge.webhooks.pages import Page, PageEvent, Pages
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 
 _POLL_S = 0.025
@@ -40,7 +40,7 @@ class Routing:
         pages: Pages,
         slots: DeliverySlots,
         states: States,
-        lease: Lease,
+        lease: LeaderLease,
         stream: EventStream,
         tasks: asyncio.TaskGroup,
     ) -> None:
@@ -216,7 +216,7 @@ class Routing:
         )
         return page.end != start
 
-    def _hand_out(self, page: Page, erased: list[Item], takers: set[Outbox]) -> None:
+    def _hand_out(self, page: Page, erased: list[PageEvent], takers: set[Outbox]) -> None:
         for item in page.items:
             for box in self._by_scope.with_any(item.scopes) & takers:
                 if later(item.after, box.read_to) != box.read_to and item.concerns(box.webhook):

@@ -278,7 +278,7 @@ def _outbound_services(
             directory=replica.directory,
             guard=access.guard,
             owners=external.owners,
-            permits=mirrors.permits,
+            authorizer=mirrors.authorizer,
             pulls=mirrors.pulls,
             retries=writes.retries,
             states=replica.states,

@@ -8,6 +8,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
+from quorepo.rpc.edge.mirrors.authorizer import MirrorAuthorizer
 from quorepo.rpc.edge.mirrors.cache_filling import CacheFills
 from quorepo.rpc.edge.mirrors.cache_reads import Caches
 from quorepo.rpc.edge.mirrors.cache_space import CacheSpace
@@ -16,7 +17,6 @@ from quorepo.rpc.edge.mirrors.folders import FolderRepositories
 from quorepo.rpc.edge.mirrors.forge_logins import ForgeLogins
 from quorepo.rpc.edge.mirrors.forge_sessions import ForgeSessions
 from quorepo.rpc.edge.mirrors.freshness import Freshness
-from quorepo.rpc.edge.mirrors.permits import Permits
 from quorepo.rpc.edge.mirrors.pulling import PullRuns
 from quorepo.rpc.edge.mirrors.runner import MirrorRunner
 from quorepo.rpc.edge.mirrors.sending import MirrorSender
@@ -85,7 +85,7 @@ class MirrorParts:
     """The components that run pull mirrors, push mirrors and forge caches."""
 
     sender: MirrorSender
-    permits: Permits
+    authorizer: MirrorAuthorizer
     pulls: PullRuns
     folders: FolderRepositories
     cache_space: CacheSpace
@@ -118,14 +118,14 @@ def wire_mirrors(
         node=config.node,
         git=config.git,
     )
-    permits = Permits(
+    authorizer = MirrorAuthorizer(
         access.auditor, replica.directory, external.owners, replica.states, external.outbound_policy
     )
-    pulls = _pulls(config, base, replica, pools, checks, writes, creation, importing, permits)
+    pulls = _pulls(config, base, replica, pools, checks, writes, creation, importing, authorizer)
     folders = FolderRepositories(
         access_changes=access.access_changes,
         directory=replica.directory,
-        permits=permits,
+        authorizer=authorizer,
         pulls=pulls,
         reads=replica.reads,
         repositories=writes.repositories,
@@ -133,14 +133,14 @@ def wire_mirrors(
         clock=base.clock,
     )
     cache_space, caches = _wire_caches(
-        config, base, replica, access, checks, creation, permits, pulls, folders
+        config, base, replica, access, checks, creation, authorizer, pulls, folders
     )
     runner = MirrorRunner(
         access_changes=access.access_changes,
         caches=caches,
         core=base.core,
         folders=folders,
-        permits=permits,
+        authorizer=authorizer,
         pulls=pulls,
         reads=replica.reads,
         sender=sender,
@@ -149,7 +149,7 @@ def wire_mirrors(
         metrics=base.metrics,
         node=config.node,
     )
-    return MirrorParts(sender, permits, pulls, folders, cache_space, caches, runner)
+    return MirrorParts(sender, authorizer, pulls, folders, cache_space, caches, runner)
 
 
 def _pulls(
@@ -161,14 +161,14 @@ def _pulls(
     writes: WriteParts,
     creation: CreationParts,
     importing: ImportParts,
-    permits: Permits,
+    authorizer: MirrorAuthorizer,
 ) -> PullRuns:
     return PullRuns(
         core=base.core,
         disk=replica.disk,
         lfs_imports=importing.lfs_imports,
         new_repositories=creation.new_repositories,
-        permits=permits,
+        authorizer=authorizer,
         push_slots=pools.push_slots,
         reads=replica.reads,
         repository_rules=checks.repository_rules,
@@ -190,12 +190,12 @@ def _wire_caches(
     access: AccessParts,
     checks: CheckParts,
     creation: CreationParts,
-    permits: Permits,
+    authorizer: MirrorAuthorizer,
     pulls: PullRuns,
     folders: FolderRepositories,
 ) -> tuple[CacheSpace, Caches]:
     sessions = ForgeSessions(
-        permits=permits,
+        authorizer=authorizer,
         is_visible=creation.new_repositories.is_visible,
         metrics=base.metrics,
         config=config.imports,
@@ -211,7 +211,7 @@ def _wire_caches(
         caches=caches,
         directory=replica.directory,
         folders=folders,
-        permits=permits,
+        authorizer=authorizer,
         reads=replica.reads,
         clock=base.clock,
         stopping=base.stopping,

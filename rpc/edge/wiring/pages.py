@@ -13,6 +13,7 @@ from quorepo.rpc.edge.web.folder_pages import FolderPages
 from quorepo.rpc.edge.web.history_pages import HistoryPages
 from quorepo.rpc.edge.web.last_commits import LastCommits
 from quorepo.rpc.edge.web.lfs_page import LfsPage
+from quorepo.rpc.edge.web.locations import LocationResolver
 from quorepo.rpc.edge.web.merge_previews import MergePreviews
 from quorepo.rpc.edge.web.page import Route, SiteRoute
 from quorepo.rpc.edge.web.ref_lists import RefLists
@@ -20,7 +21,6 @@ from quorepo.rpc.edge.web.repository_list import RepositoryList
 from quorepo.rpc.edge.web.search_page import SearchPage
 from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.site import Site
-from quorepo.rpc.edge.web.spots import Spots
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
@@ -80,7 +80,7 @@ def _repository_routes(
     api = config.api
     history = content.history
     last_commits = LastCommits(history, base.memory)
-    spots = Spots(content.visible_commits, history)
+    locations = LocationResolver(content.visible_commits, history)
     texts = FileTexts(history, lfs.files, base.memory, replica.states, api)
     heads = ComparedHeads(
         content.visible_commits, access.guard, replica.stale_reads, access.visible_refs
@@ -97,14 +97,16 @@ def _repository_routes(
         previews=previews,
         reads=replica.reads,
         slots=read_slots,
-        spots=spots,
+        locations=locations,
         api=api,
     )
     return [
-        *FolderPages(history, last_commits, replica.reads, spots, texts, api).routes(),
-        *FilePages(history, last_commits, base.memory, replica.reads, spots, texts, api).routes(),
+        *FolderPages(history, last_commits, replica.reads, locations, texts, api).routes(),
+        *FilePages(
+            history, last_commits, base.memory, replica.reads, locations, texts, api
+        ).routes(),
         *downloads.routes(),
-        *LfsPage(history, lfs.files, replica.states, spots, api).routes(),
+        *LfsPage(history, lfs.files, replica.states, locations, api).routes(),
         *HistoryPages(
             downloads, heads, history, lfs.files, previews, replica.reads, texts, api
         ).routes(),

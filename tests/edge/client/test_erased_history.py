@@ -21,7 +21,7 @@ from quorepo.internal.v1.core_pb2 import CoreCondition
 from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey
 from quorepo.rpc.edge.grpc.services.repositories import repository_purge
-from quorepo.rpc.edge.web.kept_answers import KeptAnswers
+from quorepo.rpc.edge.web.result_cache import ResultCache
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.types import RefUpdate, Revision
@@ -171,7 +171,7 @@ def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     assert edge.replica.fetch_cache.answers_held
     assert list(client.commits.list(APP, "main"))
     assert edge.content.history._caches
-    of_pages = KeptAnswers(edge.base.memory, 10_000)
+    of_pages = ResultCache(edge.base.memory, 10_000)
     of_pages.keep("file", "secret", 6)
     client.repositories.purge(client.repositories.delete(APP).repository_id)
     with api.under_test.running(edge.fetch.fetches.job()):

@@ -145,7 +145,7 @@ def test_a_last_copy_stays_even_without_a_new_lease(cache, monkeypatch):
     cache.follow(forge_decides=False)
     for name in "ab":
         cache.add(name, 100)
-    monkeypatch.setattr(cache.eviction, "is_at_source", mock.AsyncMock(return_value=False))
+    monkeypatch.setattr(cache.eviction, "exists_upstream", mock.AsyncMock(return_value=False))
     cache.free("b")
     assert cache.stored() == "ab"
 
@@ -156,7 +156,7 @@ def test_a_forge_that_has_just_refused_is_not_asked_again(cache, monkeypatch):
     cache.add("a")
     for is_asked in True, False:
         cache.forge.seen.clear()
-        assert not cache.node.do(cache.eviction.is_at_source(cache.mirror("a")))
+        assert not cache.node.do(cache.eviction.exists_upstream(cache.mirror("a")))
         assert bool(cache.forge.seen) == is_asked
 
 
@@ -254,7 +254,7 @@ def test_a_late_reader_of_a_marked_copy_neither_fails_nor_evicts_the_next(
 
     cache.follow()
     cache.add("a", is_evicted=True)
-    once_after(monkeypatch, cache.folders.permits, "identity", evicted_elsewhere)
+    once_after(monkeypatch, cache.folders.authorizer, "identity", evicted_elsewhere)
     cache.read("a")
     assert cache.stored() == "a" * has_successor
 
@@ -273,7 +273,7 @@ def test_a_copy_expires_unless_something_holds_it(cache, monkeypatch, hold):
         cache.propose(0, change_access={"set_policy": {**ask, "mirror_digest": mirror.digest}})
 
     async def expire():
-        async with cache.folders.permits.as_owner(mirror):
+        async with cache.folders.authorizer.as_owner(mirror):
             await cache.node.edge.mirrors.runner._expire_if_unread(mirror)
 
     cache.node.do(expire())

@@ -115,7 +115,7 @@ def pull_mirror(api, old, github, admin):
     admin.mirrors.add(old.path, old.url, "pull")
 
     async def stored():
-        return api.under_test.edge.mirrors.permits.of_repository(created.repository_id)[0]
+        return api.under_test.edge.mirrors.authorizer.of_repository(created.repository_id)[0]
 
     return lambda: api.under_test.do(stored())
 

@@ -498,7 +498,7 @@ def test_a_limit_on_anonymous_requests_delays_no_token(forge, old, client, team,
         "Authorization" not in h.headers and (answer(h, 429, b"", Retry_After="600") or True)
     )
     assert refs_of(forge.url()) == refs_of(str(old.bare))
-    forge.node.edge.mirrors.permits.pauses._ends.clear()
+    forge.node.edge.mirrors.authorizer.pauses._ends.clear()
 
 
 def test_only_a_rejected_token_gets_a_401(api, forge, client, team):

@@ -221,7 +221,7 @@ def test_own_refs_and_a_requested_run_keep_a_repository(cache):
     async def may_evict(**changes):
         mirror = evictor.folders.mirror_at(f"{cache.folder}a")
         mirror = dataclasses.replace(mirror, state=replace(mirror.state, **changes))
-        async with evictor.folders.permits.as_owner(mirror):
+        async with evictor.folders.authorizer.as_owner(mirror):
             return await evictor._may_evict(mirror)
 
     assert cache.node.do(may_evict())
@@ -252,12 +252,14 @@ def test_a_waiting_mirror_gets_no_right_of_its_owner(cache, monkeypatch):
     edge = cache.node.edge
 
     async def owner():
-        return await edge.mirrors.permits.identity(
+        return await edge.mirrors.authorizer.identity(
             edge.mirrors.folders.mirror_at(f"{cache.folder}a")
         )
 
     assert cache.node.do(owner()).user == "admin"
-    monkeypatch.setattr(edge.mirrors.permits, "waits", lambda _: "the cluster was restored")
+    monkeypatch.setattr(
+        edge.mirrors.authorizer, "suspension_reason", lambda _: "the cluster was restored"
+    )
     with pytest.raises(PermissionDenied):
         cache.node.do(owner())
 

@@ -313,8 +313,10 @@ def test_errors_name_their_cause(old, client, cli):
 
 def test_an_unexpected_error_is_logged_and_stalls_no_other_mirror(api, old, monkeypatch, caplog):
     mirrors, bad = api.under_test.edge.mirrors.runner, f"{old.path}-bad"
-    waits = mirrors.permits.waits
-    monkeypatch.setattr(mirrors.permits, "waits", lambda m: 1 / 0 if m.path == bad else waits(m))
+    waits = mirrors.authorizer.suspension_reason
+    monkeypatch.setattr(
+        mirrors.authorizer, "suspension_reason", lambda m: 1 / 0 if m.path == bad else waits(m)
+    )
     monkeypatch.setattr(runner, "counters", lambda *_: 1 / 0)
     old.client.repositories.create(bad)
     old.client.mirrors.add(bad, old.url, "push")

@@ -19,7 +19,7 @@ from quorepo.storage.errors import OutcomeUnknown, Unavailable
 def tick(api, client, monkeypatch):
     """Runs one tick without a review. Returns the paths that it has read, and those that ran."""
     mirrors, read, ran = api.under_test.edge.mirrors.runner, set(), set()
-    waits = mirrors.permits.waits
+    waits = mirrors.authorizer.suspension_reason
 
     async def run(turn):
         turn.due, turn.answered = time.monotonic() + 1000, turn.mirror.asked
@@ -34,7 +34,9 @@ def tick(api, client, monkeypatch):
 
     monkeypatch.setattr(mirrors, "_reviewed", math.inf)
     monkeypatch.setattr(mirrors, "_take", run)
-    monkeypatch.setattr(mirrors.permits, "waits", lambda one: read.add(one.path) or waits(one))
+    monkeypatch.setattr(
+        mirrors.authorizer, "suspension_reason", lambda one: read.add(one.path) or waits(one)
+    )
     yield step
     for mirror in list(client.mirrors.list()):
         client.mirrors.remove(mirror.path, mirror.url)

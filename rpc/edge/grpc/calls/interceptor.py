@@ -67,7 +67,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from quorepo.storage.processes.logs import work_for
+from quorepo.storage.processes.logs import set_logged_request
 from quorepo.storage.processes.tasks import shielded
 from quorepo.storage.workers.shares import Shares
 
@@ -373,7 +373,7 @@ class Methods(grpc.GenericRpcHandler):
         change = Change(facts.action, _via(request), self._client(context))
         if isinstance(request, Message):
             change.request = request
-        work_for(change)  # this task ends with the call
+        set_logged_request(change)  # this task ends with the call
         return change
 
     async def _admit(

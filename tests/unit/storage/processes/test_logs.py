@@ -16,14 +16,14 @@ from support.peer_nodes import wait_until
 
 from quorepo.storage.processes.logs import (
     LogFormat,
+    LoggedRequest,
     LogLevel,
-    Work,
     configure_logging,
     fields,
-    forget_work,
     level_of_workers,
-    pass_on,
-    work_for,
+    log_child_line,
+    reset_logged_request,
+    set_logged_request,
 )
 
 # ESC, DEL, and of C1 "next line" and CSI, which some terminals obey as they do ESC [.
@@ -41,9 +41,9 @@ def written(monkeypatch: pytest.MonkeyPatch) -> Iterator[io.StringIO]:
         monkeypatch.setattr(logging, name, getattr(logging, name))
     monkeypatch.setattr(sys, "stderr", stream)
     configure_logging("edge", "n1")
-    token = work_for(None)  # a test before may have called what works for a request
+    token = set_logged_request(None)  # a test before may have called what works for a request
     yield stream
-    forget_work(token)
+    reset_logged_request(token)
     root.handlers[:] = handlers
     root.setLevel(level)
     ours.setLevel(level_of_ours)
@@ -103,10 +103,10 @@ def test_a_level_leaves_out_what_is_below_it(
 
 def test_a_line_names_the_request_that_its_task_works_for(written: io.StringIO) -> None:
     log = logging.getLogger("quorepo.a")
-    token = work_for(Work(bytes(range(16))))
+    token = set_logged_request(LoggedRequest(bytes(range(16))))
     log.info("within")
     log.info("of another", extra=fields(request="another"))
-    forget_work(token)
+    reset_logged_request(token)
     log.info("after")
     within, another, after = written.getvalue().splitlines()
     assert within.endswith(" request=00010203-0405-0607-0809-0a0b0c0d0e0f")
@@ -117,8 +117,8 @@ def test_a_line_names_the_request_that_its_task_works_for(written: io.StringIO) 
 def test_what_a_worker_says_stands_for_no_line_of_its_parent(written: io.StringIO) -> None:
     log = logging.getLogger("quorepo.a")
     own = "time=2026-01-01T00:00:00.000Z level=error process=worker msg=change"
-    pass_on(log, "worker", own, pid=7)
-    pass_on(log, "worker", "memory allocation failed", pid=7)
+    log_child_line(log, "worker", own, pid=7)
+    log_child_line(log, "worker", "memory allocation failed", pid=7)
     first, second = written.getvalue().splitlines()
     assert " level=error node=n1 process=edge logger=quorepo.a msg=worker pid=7 line=" in first
     assert json.loads(first.partition(" line=")[2]) == own

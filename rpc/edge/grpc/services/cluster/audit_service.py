@@ -142,7 +142,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             timeout_s = time_left_s(context, 2 * _PEER_TIMEOUT_S) / 2  # leaves time to answer
             # An older node must refuse a filter that it does not know.
             method = path_at(_METHOD, newest_option(request)[0])
-            answer = await self._peers.pass_on(
+            answer = await self._peers.forward(
                 node.grpc_address, method, request, ListAuditRecordsResponse, context, timeout_s
             )
         page.add_answer(node.name, answer)

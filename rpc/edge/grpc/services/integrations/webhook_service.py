@@ -25,7 +25,7 @@ from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks import records
 from quorepo.rpc.edge.webhooks.deliverer import Deliverer, delivery_of
 from quorepo.rpc.edge.webhooks.mistakes import WebhookWarnings
-from quorepo.rpc.edge.webhooks.pages import Due, Pages
+from quorepo.rpc.edge.webhooks.pages import Pages, PendingDelivery
 from quorepo.rpc.edge.webhooks.signatures import signing_key
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, Unavailable
 from quorepo.v1 import access_pb2, webhook_pb2_grpc
@@ -238,7 +238,9 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
             )
         ]
 
-    async def _due(self, webhook: records.Webhook, state: WebhookState, wanted: str) -> Due:
+    async def _due(
+        self, webhook: records.Webhook, state: WebhookState, wanted: str
+    ) -> PendingDelivery:
         entry = next((each for each in self._readable(state) if each.delivery.id == wanted), None)
         if entry is None:
             raise _unlisted()

@@ -54,7 +54,7 @@ from quorepo.storage.git.protocol.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.names import normalize_path
 from quorepo.storage.packs.packfile import COMMIT
-from quorepo.storage.processes.logs import work_for
+from quorepo.storage.processes.logs import set_logged_request
 from quorepo.v1 import common_pb2, errors_pb2, ref_pb2
 
 _BRANCHES = b"refs/heads/"
@@ -289,7 +289,7 @@ class RefUpdates:
     ) -> UpdateOutcome:
         request_id = str(request.request_id)
         if request.record is not None:
-            work_for(request.record)  # each runs in a task of its own
+            set_logged_request(request.record)  # each runs in a task of its own
         try:
             if isinstance(ready, QuorepoError):
                 raise ready

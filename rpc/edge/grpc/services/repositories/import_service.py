@@ -262,7 +262,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         address = next((row.grpc_address for row in rows if row.name == node), "")
         if not address:
             return None, f": {node} is not a member"
-        answer: Message | None = await self._peers.pass_on(
+        answer: Message | None = await self._peers.forward(
             address,
             f"/quorepo.v1.ImportService/{method}",
             request,

@@ -28,7 +28,10 @@ def status(**fields):
     ],
 )
 def test_a_node_stays_only_if_nothing_but_its_speed_is_wrong(fields, stays):
-    assert SlowService(reads_in_time=True).stays(status(**fields), has_caught_up=True) == stays
+    assert (
+        SlowService(reads_in_time=True).stays_in_service(status(**fields), has_caught_up=True)
+        == stays
+    )
 
 
 def test_nodes_that_are_slow_in_turns_never_all_leave_on_stale_health_checks():
@@ -48,4 +51,6 @@ def test_nodes_that_are_slow_in_turns_never_all_leave_on_stale_health_checks():
             else:
                 node.is_outdone = bool(quick) and number not in quick
 
-            assert quick or any(one.stays(status(), has_caught_up=True) for one in nodes), seed
+            assert quick or any(
+                one.stays_in_service(status(), has_caught_up=True) for one in nodes
+            ), seed

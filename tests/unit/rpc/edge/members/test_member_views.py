@@ -4,7 +4,7 @@ import pytest
 
 from quorepo.cluster.state.lookups.members import CANCELLING, RUNNING, ChangeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.edge.members.member_views import change_message, fill_in
+from quorepo.rpc.edge.members.member_views import add_member_details, change_message
 
 VOTER = {"replica_id": "n2@new", "votes": True, "match_index": 1000}
 LEARNER = {"replica_id": "n2@new", "match_index": 400}
@@ -53,7 +53,7 @@ def test_change_shows_the_progress_of_its_slowest_group():
 
 def test_unregistered_member_is_listed_once_with_its_slowest_group():
     nodes = []
-    fill_in(nodes, status_with(VOTER, LEARNER), draining=())
+    add_member_details(nodes, status_with(VOTER, LEARNER), draining=())
 
     (node,) = nodes
     assert (node.name, node.member, node.catch_up.percent) == ("n2", "learner", 40)

@@ -5,7 +5,7 @@ import pytest
 from quorepo.internal.v1.core_pb2 import CoreStatus
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.link_problems import broken_links
-from quorepo.rpc.edge.members.member_views import fill_in
+from quorepo.rpc.edge.members.member_views import add_member_details
 from quorepo.v1.cluster_pb2 import GetStatusResponse
 
 VOTERS = [{"node": name, "votes": True} for name in ("n1", "n2", "n3")]
@@ -21,7 +21,7 @@ def problems(*states):
         view = status.views.add(node=voter["node"], phase="serving", groups=[{"group": 1}])
         view.condition.states.add(**{"group": 1, "sums_version": 1, **state})
     nodes = []
-    fill_in(nodes, status, ())
+    add_member_details(nodes, status, ())
 
     replicas = [
         {**voter, "reachable": True, "connected": True, "match_index": index}
@@ -85,7 +85,7 @@ def test_two_histories_are_never_settled_by_trusting_one_state():
         view = status.views.add(node=node, phase="serving", groups=groups)
         view.condition.states.add(group=1, sums_version=1, differs_from=[other])
     nodes = []
-    fill_in(nodes, status, ())
+    add_member_details(nodes, status, ())
 
     [problem] = [problem for node in nodes for problem in node.condition.state_problems]
     assert (problem.kind, problem.severity) == ("state_differs", "critical")

@@ -12,7 +12,7 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.storage.caches import BytesCache
 
 
-class KeptAnswers[T](BytesCache[Hashable, T]):
+class ResultCache[T](BytesCache[Hashable, T]):
     """A cache of one kind of result that web pages compute. Only the event loop uses it."""
 
     def __init__(self, memory: MemoryCaches, bytes_max: int) -> None:

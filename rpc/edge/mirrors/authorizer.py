@@ -24,7 +24,7 @@ ORPHANED = "the folder that created it does not follow it any more"
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class Permits:
+class MirrorAuthorizer:
     """Decides whether a mirror may run now, and with which user's rights.
 
     Lives in the edge's event loop.
@@ -42,13 +42,13 @@ class Permits:
     def of_repository(self, repository_id: str) -> list[Mirror]:
         """Returns a repository's mirrors from this node's local state."""
         rows = self.directory.rows(mirrors_of, repository_id)
-        return [self.completed(Mirror.of(row)) for row in rows]
+        return [self.with_inherited_settings(Mirror.of(row)) for row in rows]
 
-    def completed(self, mirror: Mirror) -> Mirror:
+    def with_inherited_settings(self, mirror: Mirror) -> Mirror:
         """Returns the mirror with the settings that it inherits from its folder."""
         return mirror.inheriting(lambda path: folder_of(self.directory, path))
 
-    def waits(self, mirror: Mirror) -> str:
+    def suspension_reason(self, mirror: Mirror) -> str:
         """Returns why the mirror is suspended until an admin resumes it; empty if it may run.
 
         Raises Unavailable.
@@ -80,7 +80,7 @@ class Permits:
         await self.require_outbound(learner_may=mirror.is_cache)
         await self.states.confirm()
         now = self.current(mirror)
-        if why := self.waits(now):
+        if why := self.suspension_reason(now):
             raise PermissionDenied(why, next_step=f"quorepo mirror resume {shlex.quote(now.path)}")
         owner = self.owners.admin_of(now.record.owner, "mirror", now.resource)
         return dataclasses.replace(owner, mirror=now.lineage.encode())

@@ -35,7 +35,7 @@ _PICTURES = {
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Spot:
+class TreeLocation:
     """The file or folder at one commit that a web page shows. It builds the links from there."""
 
     page: RepositoryPage
@@ -82,7 +82,7 @@ class Spot:
         """The media type; empty unless the file is a picture."""
         return "" if self.entry.mode == LINK_MODE else picture_type_of(self.entry.name)
 
-    def at(self, history: History, path: bytes) -> Spot:
+    def at(self, history: History, path: bytes) -> TreeLocation:
         """Returns the file or folder at another path of the same commit. Reads packs. Raises
         NotFound, InvalidArgument.
         """
@@ -95,11 +95,11 @@ class Spot:
             size = pointer.size
         return dataclasses.replace(self, entry=entry, size=size, pointer=pointer, target=target)
 
-    def as_pointer(self, history: History) -> Spot:
+    def as_pointer(self, history: History) -> TreeLocation:
         """Returns this LFS file's pointer as an ordinary file. Reads packs."""
         return dataclasses.replace(self, size=history.size(self.entry.oid), pointer=None)
 
-    def towards(self, history: History, path: bytes) -> tuple[Spot, bytes]:
+    def deepest_existing(self, history: History, path: bytes) -> tuple[TreeLocation, bytes]:
         """Follows a path through the commit's tree as far as it exists, and returns the last file
         or folder found and the rest of the path.
         """
@@ -111,26 +111,26 @@ class Spot:
                 break
         return self.at(history, b"/".join(names[:depth])), b"/".join(names[depth:])
 
-    def resolved(self, history: History, rest: bytes = b"") -> tuple[Spot, bytes]:
+    def resolved(self, history: History, rest: bytes = b"") -> tuple[TreeLocation, bytes]:
         """Follows this symbolic link, with the path `rest` appended, and any further links; returns
         the last file or folder found and the remaining path. It stops at a link that leaves the
         repository or loops.
         """
-        spot = self
+        location = self
         for _ in range(_LINKS_MAX):
-            folder = posixpath.dirname(spot.entry.path)
-            path = posixpath.normpath(posixpath.join(folder, spot.target, rest))
-            if not spot.target or path.split(b"/")[0] in (b"", b".."):
+            folder = posixpath.dirname(location.entry.path)
+            path = posixpath.normpath(posixpath.join(folder, location.target, rest))
+            if not location.target or path.split(b"/")[0] in (b"", b".."):
                 break
-            spot, rest = self.towards(history, b"" if path == b"." else path)
-        return spot, rest
+            location, rest = self.deepest_existing(history, b"" if path == b"." else path)
+        return location, rest
 
-    def followed(self, history: History) -> Spot | None:
+    def followed(self, history: History) -> TreeLocation | None:
         """Returns the final target of a symbolic link, if the commit has it; any other entry is
         returned as it is.
         """
-        spot, rest = self.resolved(history)
-        return None if rest or spot.entry.mode == LINK_MODE else spot
+        location, rest = self.resolved(history)
+        return None if rest or location.entry.mode == LINK_MODE else location
 
     def submodule(self, history: History) -> Submodule | None:
         """Returns a link to this submodule's repository, if `.gitmodules` names one that a browser
@@ -155,24 +155,24 @@ def link_target(history: History, oid: bytes) -> bytes:
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class Spots:
+class LocationResolver:
     """Resolves the `REV/PATH` in a page's URL to a file or folder of a commit."""
 
     commits: VisibleCommits
     history: HistoryReads
 
-    async def of(self, page: RepositoryPage) -> Spot:
+    async def of(self, page: RepositoryPage) -> TreeLocation:
         """Resolves a page's `REV/PATH` to a tree entry. Raises NotFound, InvalidArgument."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
         return await self.history.read(
             page.view, lambda it: _root(it, page, found).at(it, found.path), small=True
         )
 
-    async def entry_or_redirect(self, page: RepositoryPage) -> Spot | str:
+    async def entry_or_redirect(self, page: RepositoryPage) -> TreeLocation | str:
         """Resolves a page's `REV/PATH` to a tree entry, or to a redirect's URL if it is missing."""
         found = await self.commits.locate(page.view, page.rest, may_write=page.may_write)
 
-        def locate(history: History) -> Spot | str:
+        def locate(history: History) -> TreeLocation | str:
             root = _root(history, page, found)
             try:
                 return root.at(history, found.path)
@@ -184,33 +184,37 @@ class Spots:
         return await self.history.read(page.view, locate, small=True)
 
 
-def _root(history: History, page: RepositoryPage, found: Located) -> Spot:
+def _root(history: History, page: RepositoryPage, found: Located) -> TreeLocation:
     revision = found.name
     if revision == b"HEAD" and found.ref:
         revision = spelling(page.view, found.ref)
     root = history.root_of(found.commit)[1]
     top = Entry(b"", b"", objects.TREE_MODE, root)
-    return Spot(page, found.commit, revision, found.ref, root, top)
+    return TreeLocation(page, found.commit, revision, found.ref, root, top)
 
 
-def _detour(history: History, root: Spot, path: bytes) -> str:
+def _detour(history: History, root: TreeLocation, path: bytes) -> str:
     """Returns the redirect for a missing path: through a symbolic link or a submodule, or to the
     nearest folder after a switch of branches.
 
     Empty if there is none.
     """
     page = root.page
-    nearest, rest = root.towards(history, path)
-    spot, rest = nearest.resolved(history, rest)
+    nearest, rest = root.deepest_existing(history, path)
+    location, rest = nearest.resolved(history, rest)
     if not rest:
-        return spot.url(page.name) + page.query_text
+        return location.url(page.name) + page.query_text
     if page.param("nearest"):
         entry = nearest.entry
         folder = entry.path if entry.type == TREE else posixpath.dirname(entry.path)
         return root.url("tree", folder, missing="1")
-    if spot.entry.mode != objects.GITLINK_MODE:
+    if location.entry.mode != objects.GITLINK_MODE:
         return ""
-    if (module := spot.submodule(history)) and module.is_here:
-        return module.below(page.name, spot.entry.oid, rest) + page.query_text
+    if (module := location.submodule(history)) and module.is_here:
+        return module.below(page.name, location.entry.oid, rest) + page.query_text
     # A repository must not redirect to another site, so the submodule's page has a link.
-    return "" if page.name == "raw" else page.url("blob", spot.revision, spot.entry.path, path=rest)
+    return (
+        ""
+        if page.name == "raw"
+        else page.url("blob", location.revision, location.entry.path, path=rest)
+    )
