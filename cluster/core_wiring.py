@@ -555,7 +555,7 @@ def _build_packs(
         metrics=node.metrics,
         limits=limits,
         check_replacement=checks.check_staged,
-        check_space=disk.space.check_taken_over,
+        check_space=disk.space.check_replicated_write,
         reclaim_space=reclaim_space if can_reclaim else None,
     )
     return PackParts(sources=sources, checks=checks, files=files, sender=sender, receiver=receiver)

@@ -90,7 +90,7 @@ def _refusal(component: str) -> str:
     return ""
 
 
-def invisible_part(component: str) -> str:
+def describe_invisible(component: str) -> str:
     """Describes an invisible character or a leading or trailing space in a path component; returns
     "" if there is none.
     """

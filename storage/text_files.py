@@ -25,7 +25,7 @@ class UndecodableText(ValueError):
         super().__init__(f"{cause}; save it as UTF-8")
 
 
-def marked_encoding(content: bytes) -> str | None:
+def bom_encoding(content: bytes) -> str | None:
     """Returns `UTF-16` or `UTF-32` if the content begins with that byte order mark."""
     return next((name for name, marks in _MARKS.items() if content.startswith(marks)), None)
 
@@ -35,7 +35,7 @@ def as_utf8(content: bytes) -> bytes:
 
     Other content is returned unchecked: a patch, or the text around PEM, may have any bytes.
     """
-    encoding = marked_encoding(content)
+    encoding = bom_encoding(content)
     if encoding is None:
         return content.removeprefix(codecs.BOM_UTF8)
 

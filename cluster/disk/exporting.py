@@ -37,7 +37,7 @@ from quorepo.cluster.state.machine.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import NO_SPACE, DamagedState, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
@@ -250,7 +250,7 @@ class _Writer:
                 target = folder / "objects" / name[:2] / name[2:4] / name
                 target.parent.mkdir(parents=True, exist_ok=True)
                 if written := self.written.get(lfs_name(oid)):
-                    share(written, target, self.scratch / "copies")
+                    link_or_copy(written, target, self.scratch / "copies")
                 elif _copied_whole(self.layout.lfs_path(oid), target, oid) or self._loaded(
                     lfs_name(oid), [target]
                 ):
@@ -270,7 +270,7 @@ class _Writer:
         for part, digest in enumerate(digests):
             target = folder / own[part].name
             if digest in self.written:
-                share(self.written[digest], target, self.scratch / "copies")
+                link_or_copy(self.written[digest], target, self.scratch / "copies")
                 continue
             if inline := self.disk.inline_pack(digests[0]):
                 target.write_bytes(inline[part])

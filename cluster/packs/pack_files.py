@@ -24,7 +24,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new
-from quorepo.storage.disk.lfs_files import LfsWriter, described, lfs_file_exists, lfs_oid
+from quorepo.storage.disk.lfs_files import LfsWriter, describe_stored_file, lfs_file_exists, lfs_oid
 from quorepo.storage.disk.syncing import fsync_paths, fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
@@ -342,7 +342,7 @@ def _copies(layout: GroupLayout, digest: bytes) -> Iterable[tuple[Path, Path]]:
 
 
 def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> int:
-    name = described(header.digest)
+    name = describe_stored_file(header.digest)
     for path in _places(layout, header, part):
         with contextlib.suppress(FileNotFoundError):
             copy = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -55,7 +55,7 @@ from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import (
     check_content,
-    described,
+    describe_stored_file,
     lfs_name,
     store_lfs_files,
 )
@@ -337,7 +337,7 @@ class PackReceiver:
         finally:
             fetch.cancel()
         if not await self._has(layout_of(self._layouts, header.group), header):
-            raise NotFound(f"{described(header.digest)} was lost here")
+            raise NotFound(f"{describe_stored_file(header.digest)} was lost here")
 
     def fetched_at(self, group: int) -> float:
         """Returns when this node last received bytes of a file that it was waiting for
@@ -423,7 +423,7 @@ class PackReceiver:
                         "fetched pack is damaged", extra=fields(peer=peer.node, error=problem)
                     )
                     await incoming.restart()
-        message = f"{described(header.digest)} could not be fetched: {problem}"
+        message = f"{describe_stored_file(header.digest)} could not be fetched: {problem}"
         nowhere = all(v in (*_LACKS_IT, grpc.StatusCode.UNAVAILABLE) for v in verdicts.values())
         if nowhere and peers and verdicts[peers[0]] in _LACKS_IT:
             raise PackLost(message)

@@ -45,7 +45,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored, pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
-from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.links import CopyFailed, link_or_copy
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.disk.unreadable_packs import (
     expire_open_files,
@@ -636,7 +636,7 @@ def _replace(layout: GroupLayout, location: PackLocation, sources: Sequence[Path
         try:
             fsync_file(source)  # a small pack of a recent push may be only in memory
             # A link and a rename: another repository of the group may need the staged copy too.
-            share(source, healed, layout.copies, target.name)
+            link_or_copy(source, healed, layout.copies, target.name)
             _set_aside(target, aside)
             failpoint("scrub.heal.before_rename")
             os.rename(healed, target)

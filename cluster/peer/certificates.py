@@ -28,7 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.external_calls import read_external
-from quorepo.storage.text_files import UndecodableText, as_utf8, marked_encoding
+from quorepo.storage.text_files import UndecodableText, as_utf8, bom_encoding
 
 EXPIRY_WARNING = datetime.timedelta(days=30)
 AUTHORITY_WARNING = datetime.timedelta(days=365)
@@ -398,7 +398,7 @@ def _read(path: Path, key: str, section: str = "cluster.tls") -> bytes:
 
     what = f"{section}.{key} {str(path)!r}"
     # A block that was appended to a UTF-16 file as ASCII would be lost in the conversion.
-    if marked_encoding(content) and b"-----BEGIN" in content:
+    if bom_encoding(content) and b"-----BEGIN" in content:
         raise ConfigError(f"{what} mixes two encodings", next_step="save all of it as UTF-8")
     try:
         return as_utf8(content)

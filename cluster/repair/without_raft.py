@@ -178,7 +178,7 @@ class RepairWithoutRaft:
             metrics=metrics,
             limits=limits,
             check_replacement=None,
-            check_space=self._space.check_taken_over,
+            check_space=self._space.check_replicated_write,
             reclaim_space=None,
         )
         return SnapshotDownload(

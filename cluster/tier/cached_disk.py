@@ -24,7 +24,7 @@ from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.state.machine.lookups.tier import Tier
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.cold_folders import use_mark
+from quorepo.storage.disk.cold_folders import last_use_path
 from quorepo.storage.errors import FatalError, Unavailable
 
 LEASE_S = 30.0
@@ -234,15 +234,19 @@ class CachedDisk:
         """
         return _SHORT_LEASE_S if self.lacking_bytes() > 0 else LEASE_S
 
-    def use_mark(self, unit: Unit) -> Path:
+    def last_use_path(self, unit: Unit) -> Path:
         """Returns the path whose mtime records the last use of a repository or LFS file."""
-        return use_mark(self.layout, unit) if isinstance(unit, str) else self.layout.lfs_path(unit)
+        return (
+            last_use_path(self.layout, unit)
+            if isinstance(unit, str)
+            else self.layout.lfs_path(unit)
+        )
 
     def note_use(self, units: Iterable[Unit], unix_s: float) -> None:
         """Sets the last-use time (an mtime) of these repositories or LFS files."""
         for unit in units:
             with contextlib.suppress(FileNotFoundError):  # a repository without packs has no folder
-                os.utime(self.use_mark(unit), (unix_s, unix_s))
+                os.utime(self.last_use_path(unit), (unix_s, unix_s))
 
     def close(self) -> None:
         self.reader.close()

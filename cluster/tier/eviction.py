@@ -34,7 +34,7 @@ from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses,
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.errors import NO_SPACE, NotFound, QuorepoError, Unavailable
-from quorepo.storage.git.protocol.peeled_file import keep_peeled
+from quorepo.storage.git.protocol.peeled_file import save_peeled_tags
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.ticks import next_tick
@@ -197,7 +197,7 @@ class Evictor:
         while self._queue and lacking_bytes > 0 and len(chosen) < _UNITS_MAX:
             listed_s, unit = self._queue.pop()
             with contextlib.suppress(FileNotFoundError):  # a deleted repository has no mark
-                if self._disk.use_mark(unit).stat().st_mtime > listed_s:
+                if self._disk.last_use_path(unit).stat().st_mtime > listed_s:
                     continue
             sizes = {} if self._disk.leases.is_used(unit) else self._files_of([unit])[unit]
             if stored := self._disk.reader.read(functools.partial(stored_among, names=sizes)):
@@ -323,7 +323,7 @@ def prepare_listings(reader: StateReader, layout: GroupLayout, repository_id: st
     try:
         found = reader.snapshot(repository_id)
         digests, object_format = [row.digest for row in found.packs], found.repository.object_format
-        keep_peeled(describe(layout, repository_id, digests, object_format), found.refs)
+        save_peeled_tags(describe(layout, repository_id, digests, object_format), found.refs)
     except NotFound:
         return  # deleted
     except OSError as error:

@@ -26,7 +26,7 @@ from quorepo.cluster.tier.tier_state import OUTDATED
 from quorepo.cluster.tier.uploader import Uploader
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
-from quorepo.storage.disk.lfs_files import described
+from quorepo.storage.disk.lfs_files import describe_stored_file
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.processes.heartbeat import watch_this_thread
@@ -240,7 +240,7 @@ class TierTasks:
         if role and role.leading_term and (stuck := self._uploader.stuck):
             report.problems.add(
                 what=f"{len(stuck)} files of the backlog cannot be stored",
-                detail=", ".join(map(described, stuck[:10])),
+                detail=", ".join(map(describe_stored_file, stuck[:10])),
                 next_step="quorepo cluster verify repairs files that this node's disk has lost; "
                 "the node's log shows other causes",
             )

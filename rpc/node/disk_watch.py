@@ -21,8 +21,8 @@ import time
 from pathlib import Path
 
 from quorepo.rpc.node.out_of_service import answer_probes
-from quorepo.storage.disk.disk_error import note_of, write_note
-from quorepo.storage.disk.disk_space import keep_spare, reclaim_space
+from quorepo.storage.disk.disk_error import format_disk_error, record_disk_error
+from quorepo.storage.disk.disk_space import reclaim_space, register_spare_space
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.process import DAMAGE
@@ -129,18 +129,18 @@ class DiskWatch:
     def _note(self, reports: list[tuple[str, str]]) -> None:
         for cause, what in reports:
             if is_disk_error(cause, self._data_dir, was_writable=self._was_writable):
-                self.note = note_of(what)
+                self.note = format_disk_error(what)
                 self._write_until_durable(self.note)
                 return
 
     def _write_until_durable(self, note: str) -> None:
-        keep_spare(self._data_dir)
+        register_spare_space(self._data_dir)
         logged_errno = None
         while True:
             try:
                 # The core's file. An empty mount point or a new disk must not get the note.
                 (self._data_dir / "lock").stat()
-                write_note(self._data_dir, note)
+                record_disk_error(self._data_dir, note)
                 return
             except OSError as error:
                 if reclaim_space(error):

@@ -28,7 +28,7 @@ from quorepo.rpc.node.supervisor import (
     archiver_child,
     node_children,
 )
-from quorepo.storage.disk.disk_error import finding, next_step, read_note
+from quorepo.storage.disk.disk_error import describe_failure, next_step, read_disk_error
 from quorepo.storage.errors import FatalError
 from quorepo.storage.processes.log_relay import relayed_stderr
 from quorepo.storage.processes.logs import fields, print_error
@@ -151,7 +151,7 @@ def _serve(config_argument: str, stops_on_hangup: bool, last: contextlib.ExitSta
 
     if watch.note is not None:
         unnoted = "" if watch.is_settled else "; the note is not durable, and a start may miss it"
-        found = finding(config.node.data_dir, watch.note)
+        found = describe_failure(config.node.data_dir, watch.note)
         _say(f"node {name!r} stopped: {found}{unnoted}; {next_step(path)}")
     elif code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
@@ -235,9 +235,9 @@ async def _supervise(supervisor: Supervisor, config: NodeConfig) -> int:
 def _refuse_noted_disk(name: str, data_dir: Path, config: Path) -> None:
     """Raises FatalError if the data directory has a note of a disk error, or can't be checked."""
     try:
-        if (note := read_note(data_dir)) is None:
+        if (note := read_disk_error(data_dir)) is None:
             return
-        why = f"{finding(data_dir, note)}; {next_step(config)}"
+        why = f"{describe_failure(data_dir, note)}; {next_step(config)}"
     except OSError as error:
         why = f"{error}; check the permissions of the data directory, and its disk"
     raise FatalError(f"node {name!r} was not started: {why}", exit_code=FatalError.EXIT_IO_ERROR)

@@ -44,7 +44,7 @@ def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
                 yield os.stat(path).st_mtime, repository_id
 
 
-def use_mark(layout: GroupLayout, repository_id: str) -> Path:
+def last_use_path(layout: GroupLayout, repository_id: str) -> Path:
     """Returns the path whose mtime records when the repository was last used. A push
     sets it too."""
     return layout.repository(repository_id) / _PACKS

@@ -19,12 +19,12 @@ from quorepo.storage.errors import Rejected
 FILE_NAME = "disk-error"
 
 
-def note_of(what: str) -> str:
+def format_disk_error(what: str) -> str:
     """Returns the text to record for a disk error: the current time, and `what` happened."""
     return f"at {datetime.datetime.now(datetime.UTC):%Y-%m-%dT%H:%M:%SZ}: {what}"
 
 
-def write_note(data_dir: Path, note: str) -> None:
+def record_disk_error(data_dir: Path, note: str) -> None:
     """Records a disk error in the data directory, durably. Raises OSError."""
     path, content = data_dir / FILE_NAME, f"{note}\n".encode()
     # Even if the disk syncs nothing, this file stops each start until the machine restarts.
@@ -33,7 +33,7 @@ def write_note(data_dir: Path, note: str) -> None:
     write_durably(path, content)
 
 
-def read_note(data_dir: Path) -> str | None:
+def read_disk_error(data_dir: Path) -> str | None:
     """Returns the recorded disk error, or None. Even a damaged note counts as an error.
 
     Raises OSError if nobody can tell whether the file exists.
@@ -50,13 +50,13 @@ def read_note(data_dir: Path) -> str | None:
     return note if note.startswith("at ") else "at an unknown time: the note is damaged"
 
 
-def clear_note(data_dir: Path) -> None:
+def remove_disk_error(data_dir: Path) -> None:
     """Removes the record of a disk error, durably. Raises OSError."""
     (data_dir / FILE_NAME).unlink(missing_ok=True)
     fsync_dir(data_dir)
 
 
-def finding(data_dir: Path, note: str) -> str:
+def describe_failure(data_dir: Path, note: str) -> str:
     """Returns a sentence that says when and how the disk failed."""
     return f"the disk of {data_dir} failed {note}"
 
@@ -77,5 +77,7 @@ def refuse_failed_disk(data_dir: Path, config: Path | str = "FILE") -> None:
     """Raises Rejected if a disk error is recorded, so that no cluster is built on that disk. Raises
     Rejected, OSError.
     """
-    if (note := read_note(data_dir)) is not None:
-        raise Rejected(finding(data_dir, note), unchanged=True, next_step=next_step(config))
+    if (note := read_disk_error(data_dir)) is not None:
+        raise Rejected(
+            describe_failure(data_dir, note), unchanged=True, next_step=next_step(config)
+        )

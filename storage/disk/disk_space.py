@@ -60,7 +60,7 @@ class _Spare:
         self.known_bytes = 0  # certainly allocated; a copied file may have holes
         self.known_inodes = 0
 
-    def give_up(self) -> bool:
+    def release(self) -> bool:
         """Frees some spare bytes and inodes; returns False if none are left. It frees both, because
         ENOSPC does not say which ran out."""
         with self._lock:
@@ -71,10 +71,10 @@ class _Spare:
             except OSError:
                 size = 0
             self.known_bytes = min(self.known_bytes, max(0, size - _SPARE_PIECE_BYTES))
-            inodes = self._give_up_inodes()
+            inodes = self._release_inodes()
         return size > 0 or inodes > 0
 
-    def _give_up_inodes(self) -> int:
+    def _release_inodes(self) -> int:
         try:
             names = sorted(os.listdir(self._files))
         except OSError:
@@ -113,7 +113,7 @@ class _Spare:
 _spares: dict[Path, _Spare] = {}
 
 
-def keep_spare(data_dir: Path) -> None:
+def register_spare_space(data_dir: Path) -> None:
     """Registers the disk space that was preallocated in `data_dir` for emergencies, so that this
     process can free it when the disk is full, even if an earlier process allocated it.
     """
@@ -148,7 +148,7 @@ def reclaim_space(error: OSError | sqlite3.Error) -> bool:
         is_full = error.errno in NO_SPACE
     else:
         is_full = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
-    if not is_full or not any(spare.give_up() for spare in list(_spares.values())):
+    if not is_full or not any(spare.release() for spare in list(_spares.values())):
         return False
     log.warning(
         "the disk is full; released some preallocated space", extra=fields(error=str(error))
@@ -255,7 +255,7 @@ class DiskReserve:
             self.drop_measurement()
             self.check_new(size_bytes)
 
-    def check_taken_over(self, size_bytes: int) -> None:
+    def check_replicated_write(self, size_bytes: int) -> None:
         """Raises StorageFull if storing `size_bytes` from a peer would leave less than half the
         reserve free.
         """

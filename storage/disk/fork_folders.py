@@ -21,9 +21,9 @@ from quorepo.storage.disk.layout import (
     begin_repository,
     derived_name,
     finish_repositories,
-    pack_places,
+    relative_pack_paths,
 )
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -79,7 +79,7 @@ def make_forks(
         files = files_of(source_id, fork.object_format, fork.digests)
         try:
             for file in files:
-                share(file.path, f"{building}/{file.place}", layout.copies, file.name)
+                link_or_copy(file.path, f"{building}/{file.place}", layout.copies, file.name)
         except OSError:  # the slow way needs fewer links, and reports what it cannot do
             shutil.rmtree(building)
             continue
@@ -112,7 +112,7 @@ def _files_of(
         derived.update(os.listdir(f"{source}/{_DERIVED}"))
 
     for digest in digests:
-        for place in pack_places(digest):
+        for place in relative_pack_paths(digest):
             files.append(_File(f"{source}/{place}", place, place.rpartition("/")[2], digest))
         for kind in DERIVED_KINDS:
             if (name := derived_name(digest, kind)) in derived:

@@ -32,7 +32,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.errors import BAD_BLOCK
 from quorepo.storage.failpoints import failpoint
@@ -53,7 +53,7 @@ _SYNCED_IN_NEW = ("HEAD", "config", *SYNCED_FOLDERS)
 Sync = Callable[[Iterable[Path]], None]
 
 
-class PackNowhere(FileNotFoundError):
+class PackFileMissing(FileNotFoundError):
     """Raised when a pack's file is in none of its Raft group's folders.
 
     It lets callers tell a missing pack from any other missing file.
@@ -110,7 +110,7 @@ class GroupLayout:
         """Returns the path of the bare repository with that id."""
         return self.repositories / _folder_name(repository_id)
 
-    def repository_text(self, repository_id: str) -> str:
+    def repository_path_str(self, repository_id: str) -> str:
         """Returns the path of a repository as a string, which is several times cheaper to build
         than a `Path`.
         """
@@ -119,7 +119,7 @@ class GroupLayout:
     def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
         """Returns the paths of a pack and its index in their repository."""
         repository = self.repository(repository_id)
-        pack, index = pack_places(digest)  # each `/` between paths costs time
+        pack, index = relative_pack_paths(digest)  # each `/` between paths costs time
         return repository / pack, repository / index
 
     def deleted_pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
@@ -305,7 +305,7 @@ def create_repositories(
                 write_new(building / name, data, 0o600, sync=False)
             else:  # as in a fork: a link takes no block and no inode
                 copy = f"{name}-{object_format.name}"
-                share(f"{model}/{name}", f"{building}/{name}", layout.copies, copy)
+                link_or_copy(f"{model}/{name}", f"{building}/{name}", layout.copies, copy)
     sync(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
     finish_repositories(homes)
 
@@ -345,7 +345,7 @@ def promote_pack(
     The pack may be there already. If another repository of the group took the staged file (the same
     pack was pushed to both), its file is linked. Only then are `holders` read, one by one: the ids
     of repositories that should have the pack. If none has it, the whole group is searched.
-    `deleted` means that the repository is in retired/. Raises PackNowhere, CopyFailed.
+    `deleted` means that the repository is in retired/. Raises PackFileMissing, CopyFailed.
     """
     targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
     move_pack(layout, digest, targets, holders)
@@ -454,7 +454,7 @@ def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
     return pack_path.parent.parent / "info" / derived_name(digest, kind)
 
 
-def pack_places(digest: bytes) -> tuple[str, str]:
+def relative_pack_paths(digest: bytes) -> tuple[str, str]:
     """Returns the paths of a pack and its index below a repository's folder."""
     stem = f"objects/pack/pack-{_checked_hex(digest)}"
     return f"{stem}.pack", f"{stem}.idx"
@@ -505,7 +505,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
         if (candidate := folder / target.name).exists():
             _link_durably(layout, candidate, target)
             return folder
-    raise PackNowhere(
+    raise PackFileMissing(
         f"pack file {target.name!r} is neither staged nor in any repository of group {layout.group}"
     )
 
@@ -515,14 +515,14 @@ def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes
     for kind in DERIVED_KINDS:
         if (known := derived_path(folder / target.name, digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again
-                share(known, derived_path(target, digest, kind), layout.copies)
+                link_or_copy(known, derived_path(target, digest, kind), layout.copies)
 
 
 def _link_durably(layout: GroupLayout, source: Path, target: Path) -> None:
     """Links a file, and syncs it before the link gets its final name. `store_pack` may have just
     written it, and nothing checks a file again once it has that name."""
     temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}.tmp"
-    share(source, temporary, layout.copies, target.name)
+    link_or_copy(source, temporary, layout.copies, target.name)
     try:
         fsync_file(temporary)
         temporary.rename(target)

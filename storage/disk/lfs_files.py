@@ -46,7 +46,7 @@ def lfs_oid(name: bytes) -> bytes | None:
     return name[1:] if len(name) == DIGEST_BYTES + 1 and name.startswith(_TAG) else None
 
 
-def described(name: bytes) -> str:
+def describe_stored_file(name: bytes) -> str:
     """Returns "pack DIGEST" or "LFS file OID", for use in messages."""
     oid = lfs_oid(name)
     return f"pack {name.hex()}" if oid is None else f"LFS file {oid.hex()}"

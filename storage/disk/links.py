@@ -35,7 +35,7 @@ class CopyFailed(OSError):
     """
 
 
-def share(source: Path | str, target: Path | str, copies: Path, name: str = "") -> None:
+def link_or_copy(source: Path | str, target: Path | str, copies: Path, name: str = "") -> None:
     """Hard-links `target` to `source`, or to a copy of it if `source` has reached the link limit.
     The caller syncs the target's folder.
 
@@ -59,8 +59,8 @@ def share(source: Path | str, target: Path | str, copies: Path, name: str = "") 
 
 
 def needs_copy(source: Path, copies: Path) -> bool:
-    """Returns whether a file has reached the hard link limit, so that `share` would have to copy
-    it. It tries, because pathconf(3) knows the limits of only a few file systems.
+    """Returns whether a file has reached the hard link limit, so that `link_or_copy` would have to
+    copy it. It tries, because pathconf(3) knows the limits of only a few file systems.
     """
     copies.mkdir(mode=0o700, exist_ok=True)
     probe = copies / f"{uuid.uuid4().hex}.tmp"

@@ -24,7 +24,7 @@ from quorepo.storage.disk.layout import (
     ensure_repository,
     promote_pack,
 )
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
@@ -45,7 +45,7 @@ def place_packs(layout: GroupLayout, repositories: Iterable[RepositoryPacks]) ->
     """Gives the repositories their packs, durably, from quarantine or from other repositories.
 
     The packs' contents must be durable. The caller then retires the deleted repositories that are
-    outside retired/, and their removed packs. Raises PackNowhere, CopyFailed.
+    outside retired/, and their removed packs. Raises PackFileMissing, CopyFailed.
     """
     placer, rest = _Placer(layout), iter(repositories)
     while page := list(itertools.islice(rest, _PAGE_REPOSITORIES)):
@@ -117,7 +117,7 @@ class _Placer:
             return False
         try:
             for file in self._files(source, digest.hex()):
-                share(f"{source}/{file}", f"{folder}/{file}", layout.copies)
+                link_or_copy(f"{source}/{file}", f"{folder}/{file}", layout.copies)
         except OSError:  # `promote_pack` handles halves and moved folders, and reports the rest
             return False
         return True

@@ -33,7 +33,7 @@ _UNREADABLE = (OSError, ValueError, msgspec.DecodeError)
 _RANDOM = random.SystemRandom()
 
 
-class Record(msgspec.Struct, frozen=True):
+class ScheduleState(msgspec.Struct, frozen=True):
     """The stored state of a periodic job: when it last ran, and where an unfinished run continues.
     Times are Unix seconds, and 0 means none.
     """
@@ -73,19 +73,19 @@ class Schedule:
         self._is_unsaved = False
 
     @functools.cached_property
-    def record(self) -> Record:
+    def record(self) -> ScheduleState:
         """Returns when the periodic job last ran, and where an unfinished run continues. The first
         access reads or creates the file.
         """
         try:
             return _read(self._file)
         except FileNotFoundError:
-            self._write(new := Record(self._clock() + self._first_s - self._interval_s))
+            self._write(new := ScheduleState(self._clock() + self._first_s - self._interval_s))
             return new
         except _UNREADABLE as error:
             extra = fields(path=str(self._file), error=str(error))
             log.warning("cannot read a schedule, so its job is due", extra=extra)
-            return Record()
+            return ScheduleState()
 
     def is_due(self) -> bool:
         """Returns whether a run is unfinished, or the interval has passed.
@@ -106,7 +106,7 @@ class Schedule:
             await job()
             await asyncio.to_thread(self.finish)
 
-    def start(self) -> Record:
+    def start(self) -> ScheduleState:
         """Records that a run starts or continues, and returns the state."""
         now_s = self._clock()
         started_s = min(self.record.started_s or now_s, now_s)
@@ -126,7 +126,7 @@ class Schedule:
     def finish(self, since_s: float | None = None) -> None:
         """Records the end of a run. The next interval counts from `since_s`, or from now."""
         now_s = self._clock()
-        self.record = Record(now_s if since_s is None else since_s, now_s)
+        self.record = ScheduleState(now_s if since_s is None else since_s, now_s)
         self._write(self.record)
 
     def _update(self, **changes: float | str) -> None:
@@ -134,7 +134,7 @@ class Schedule:
             self.record = new
             self._write(new)
 
-    def _write(self, record: Record) -> None:
+    def _write(self, record: ScheduleState) -> None:
         """Replaces the file without a sync: after a power cut the job merely runs early."""
         temporary = self._file.with_suffix(".new")
         try:
@@ -152,8 +152,8 @@ class Schedule:
             self._is_unsaved = False
 
 
-def _read(file: Path) -> Record:
-    return msgspec.convert(decode_checked(file.read_bytes()), Record)
+def _read(file: Path) -> ScheduleState:
+    return msgspec.convert(decode_checked(file.read_bytes()), ScheduleState)
 
 
 def overdue_jobs(data_dir: Path, now_s: float) -> list[str]:

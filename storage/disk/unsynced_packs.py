@@ -12,14 +12,14 @@ import os
 import uuid
 from collections.abc import Sequence
 
-from quorepo.storage.disk.layout import GroupLayout, pack_places
+from quorepo.storage.disk.layout import GroupLayout, relative_pack_paths
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.failpoints import failpoint
 
 _CREATE = os.O_CREAT | os.O_EXCL
 
 
-def spare_file(layout: GroupLayout) -> str:
+def precreate_temporary_file(layout: GroupLayout) -> str:
     """Creates an empty temporary file in advance, to which a pack can be written later
     (`store_pack`), and returns its path. Creating a file takes longer than writing it, and up to a
     millisecond during another sync.
@@ -54,8 +54,8 @@ def store_pack(
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[str, str]:
-    folder = layout.repository_text(repository_id)
-    pack, index = pack_places(digest)
+    folder = layout.repository_path_str(repository_id)
+    pack, index = relative_pack_paths(digest)
     return f"{folder}/{pack}", f"{folder}/{index}"
 
 

@@ -67,7 +67,7 @@ class SourcePacks(PackSet):
             if len(self._listed) + self._large[-1].object_count > _LISTED_OBJECTS_MAX:
                 break
             pack = self._large.pop()
-            for oid, offset in pack.iter_places():
+            for oid, offset in pack.iter_oid_offsets():
                 if (known := self._listed.get(oid)) and _is_delta(*known):
                     self._repeated_deltas[oid] = known
                 self._listed[oid] = pack, offset

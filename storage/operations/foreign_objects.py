@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git.builder.pack_output import HEADER_BYTES, PackForm
+from quorepo.storage.git.builder.pack_output import HEADER_BYTES, PackOptions
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selection import Selection
 from quorepo.storage.git.objects.tree_modes import KIND_OF
@@ -46,7 +46,7 @@ def write_needed_objects(
     selection, new = _needed(objects, tip, usable, limits), io.BytesIO()
     count = len(selection) + objects.write_pack(new)
     try:
-        write_pack(file, selection, PackForm(), check_size)
+        write_pack(file, selection, PackOptions(), check_size)
         if count > len(selection):
             _append(file, new.getvalue(), count, objects.packs)
         file.flush()

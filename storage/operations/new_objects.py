@@ -22,7 +22,7 @@ from quorepo.storage.operations.edited_tree import EditedTree
 from quorepo.storage.packs.object_ids import detecting_hasher
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
-from quorepo.storage.packs.read_budget import charge, is_limited
+from quorepo.storage.packs.read_budget import charge, is_on_event_loop
 
 _FOLDER, _TYPE_BITS = 0o040000, 0o170000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for queries
@@ -228,7 +228,7 @@ def _weight(cached: Sized) -> int:
 
 class _Sources(History):
     def __init__(self, objects: NewObjects) -> None:
-        super().__init__(objects.packs, budget=_BUDGET_AT_ONCE if is_limited() else None)
+        super().__init__(objects.packs, budget=_BUDGET_AT_ONCE if is_on_event_loop() else None)
         # No cycle: the new objects must be freed with their owner, not by a later collection.
         self._made = weakref.proxy(objects)
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
-from quorepo.storage.git.builder.reached_job import Reached
-from quorepo.storage.git.tables.fork_reach import RefValues, Without
+from quorepo.storage.git.builder.reached_job import ReachabilityCheck
+from quorepo.storage.git.tables.fork_reach import ReachableOnly, RefValues
 from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.history.log.merge_base import merge_bases
 from quorepo.storage.history.revisions import shown
@@ -233,7 +233,7 @@ class RunOperation(Job[OperationResult | Conflicts]):
         stored = own.repository.open()
         if self.fork is None:
             return stored
-        return Without(stored, Reached(own, stored, self.fork))
+        return ReachableOnly(stored, ReachabilityCheck(own, stored, self.fork))
 
     def abandoned_files(self) -> list[Path]:
         """Returns the files to delete if the job's worker is killed."""
@@ -290,7 +290,7 @@ def run_small_operation(
     fsck: FsckPolicy,
 ) -> OperationResult:
     """Creates a small commit or tag in this process's memory, with the same result as the worker
-    job `RunOperation`. Call it inside `read_budget.at_once`.
+    job `RunOperation`. Call it inside `read_budget.run_with_budget`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """

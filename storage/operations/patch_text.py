@@ -18,7 +18,7 @@ from collections.abc import Iterator
 
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.text_files import UndecodableText, as_utf8, marked_encoding
+from quorepo.storage.text_files import UndecodableText, as_utf8, bom_encoding
 
 _MODES = {b"%o" % mode: mode for mode in (0o100644, 0o100755, 0o120000, 0o160000)}
 _PERMISSIONS = re.compile(rb"100[0-7]{3}")
@@ -99,7 +99,7 @@ def undo_windows_encoding(text: bytes) -> tuple[bytes, bool]:
     """Converts a patch that was saved on Windows (UTF-16, byte order mark, CRLF) back to git's
     form. Also returns whether that may have lost bytes of the files.
     """
-    is_converted = marked_encoding(text) is not None
+    is_converted = bom_encoding(text) is not None
     try:
         text = as_utf8(text)
     except UndecodableText as error:

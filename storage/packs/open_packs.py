@@ -1,7 +1,7 @@
 """Opens packs in advance, so that the event loop can read them without blocking.
 
 The first read of a pack may wait for the disk and build offset tables. The event loop may open only
-the few newest small packs; any other closed pack makes it give up (`read_budget.give_up`).
+the few newest small packs; any other closed pack makes it give up (`read_budget.leave_event_loop`).
 """
 
 from __future__ import annotations

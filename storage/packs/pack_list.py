@@ -10,7 +10,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-from quorepo.storage.packs.pack_memory import Counted
+from quorepo.storage.packs.pack_memory import MemoryAccounted
 from quorepo.storage.packs.packfile import PackFile
 
 # A push brings a handful, and some dozen pushes may share a pack. Most of many packs are such.
@@ -18,7 +18,7 @@ _SMALL_PACK_OBJECTS_MAX: Final = 512
 _INDEXED_BYTES: Final = 270  # of memory, for one object in the lookup table
 
 
-class PackList(Counted):
+class PackList(MemoryAccounted):
     """An append-only list of packs, with one lookup table for the objects of its small packs.
 
     It is thread-safe. At every moment, each pack is listed by `unindexed` or has all its objects in
@@ -62,15 +62,15 @@ class PackList(Counted):
         with self._lock:
             place = self._unindexed.get(pack)
             if place is not None:
-                for oid, offset in pack.iter_places():
+                for oid, offset in pack.iter_oid_offsets():
                     known = self.small.get(oid)
                     if known is None or known[0] > place:
                         self.small[oid] = place, (pack, offset)
                 del self._unindexed[pack]
-                self.note_kept(_INDEXED_BYTES * pack.object_count)
+                self.account_memory(_INDEXED_BYTES * pack.object_count)
         return True
 
-    def counted_parts(self) -> list[Counted]:
+    def counted_parts(self) -> list[MemoryAccounted]:
         """Returns the Python objects whose memory a cache must count for this list: itself, its
         packs and their shared files.
         """

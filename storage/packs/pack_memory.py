@@ -1,8 +1,8 @@
 """Counts the memory that open packs keep, so that caches can close packs to stay within a limit.
 
 Readers attach tables to an open pack long after it was opened: offsets, parsed commits and more.
-Whoever attaches one calls `note_kept` on its owner, and the table is freed with that owner. Mapped
-files do not count, because the kernel can take their pages back. All sizes are estimates.
+Whoever attaches one calls `account_memory` on its owner, and the table is freed with that owner.
+Mapped files do not count, because the kernel can take their pages back. All sizes are estimates.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _CHECKS_PER_LIMIT = 16  # so a cache exceeds its limit by a sixteenth before it 
 _noted_bytes = 0  # in this process; it never falls
 
 
-class Counted:
+class MemoryAccounted:
     """The base class of objects whose memory counts against the limit for open packs."""
 
     __slots__ = ("kept_bytes",)
@@ -24,23 +24,23 @@ class Counted:
     def __init__(self) -> None:
         self.kept_bytes = 0
 
-    def note_kept(self, size: int) -> None:
+    def account_memory(self, size: int) -> None:
         """Adds `size` bytes to the memory that is accounted to this object for its lifetime."""
         global _noted_bytes
         self.kept_bytes += size
         _noted_bytes += size
 
 
-class Tally:
+class MemoryCounter:
     """Sums the memory of a cache's entries, up to a limit. An object that several entries share
     counts once.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_left = bytes_max
-        self._counted: set[Counted] = set()
+        self._counted: set[MemoryAccounted] = set()
 
-    def add(self, parts: Iterable[Counted], *, always: bool = False) -> bool:
+    def add(self, parts: Iterable[MemoryAccounted], *, always: bool = False) -> bool:
         """Counts the memory of a cache entry's objects if it fits within the limit, and returns
         whether it did.
         """
@@ -61,8 +61,8 @@ class MemoryLimit:
         self.bytes_max = bytes_max
         self._checked_at = _noted_bytes
 
-    def new_tally_if_due(self) -> Tally | None:
-        """Returns an empty memory counter (`Tally`) if open packs have grown enough that their
+    def new_counter_if_due(self) -> MemoryCounter | None:
+        """Returns an empty memory counter if open packs have grown enough that their
         cache should be measured again; otherwise None.
 
         The cache then adds its entries, the newest first, and drops those that do not fit.
@@ -70,4 +70,4 @@ class MemoryLimit:
         if (_noted_bytes - self._checked_at) * _CHECKS_PER_LIMIT <= self.bytes_max:
             return None
         self._checked_at = _noted_bytes
-        return Tally(self.bytes_max)
+        return MemoryCounter(self.bytes_max)

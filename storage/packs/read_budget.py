@@ -22,7 +22,7 @@ _OBJECTS, _BYTES = 100, 256 * 1024
 _STEPS = 5000  # more than the queries' own budget lets them take
 
 
-class Allowance(NamedTuple):
+class BudgetLimits(NamedTuple):
     """The objects, bytes and steps that a thread may spend on one read."""
 
     objects: int
@@ -30,8 +30,8 @@ class Allowance(NamedTuple):
     steps: int
 
 
-SHORT_READ = Allowance(10_000, 32 * 1024**2, 10_000)  # about a tenth of a second
-LONG_READ = Allowance(10_000_000, 8 * 1024**3, 10_000_000)  # a few million refs
+SHORT_READ = BudgetLimits(10_000, 32 * 1024**2, 10_000)  # about a tenth of a second
+LONG_READ = BudgetLimits(10_000_000, 8 * 1024**3, 10_000_000)  # a few million refs
 
 
 class TooMuchWork(Exception):
@@ -116,7 +116,7 @@ _budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
 current_budget: Callable[[], ReadBudget | None] = _budget.get
 
 
-def at_once[Result](function: Callable[[], Result], budget: ReadBudget) -> Result:
+def run_with_budget[Result](function: Callable[[], Result], budget: ReadBudget) -> Result:
     """Calls `function` under a read budget. Raises TooMuchWork if it reads more."""
     token = _budget.set(budget)
     try:
@@ -125,7 +125,7 @@ def at_once[Result](function: Callable[[], Result], budget: ReadBudget) -> Resul
         _budget.reset(token)
 
 
-def is_limited() -> bool:
+def is_on_event_loop() -> bool:
     """Returns whether the caller runs under the event loop's budget, and so must not block."""
     return type(_budget.get()) is ReadBudget
 
@@ -155,11 +155,11 @@ def require_long_read() -> None:
     spend(SHORT_READ.steps + 1)
 
 
-def give_up() -> None:
+def leave_event_loop() -> None:
     """Raises TooMuchWork if it is called under the event loop's budget, so that the caller retries
     the read elsewhere. Call it before a step that always takes long.
     """
-    if is_limited():
+    if is_on_event_loop():
         raise TooMuchWork
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from quorepo.storage.disk.mapped_files import UnmappedFile
 from quorepo.storage.packs.entry_table import EntryTable
 from quorepo.storage.packs.index_tables import Contents, PackIndex
-from quorepo.storage.packs.pack_memory import Counted
+from quorepo.storage.packs.pack_memory import MemoryAccounted
 
 FileIdentity = tuple[int, int, int]  # inode, time of modification and size
 
@@ -31,7 +31,7 @@ def file_identity(path: Path | str) -> FileIdentity | None:
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
-class SharedPack(Counted):
+class SharedPack(MemoryAccounted):
     """The open files of a pack, shared by all repositories that hard-link it; it is also the key
     for caches that depend only on the pack's bytes.
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from msgspec import Struct, structs
 
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git.builder.reached_job import Reached
-from quorepo.storage.git.tables.fork_reach import RefValues, Without
+from quorepo.storage.git.builder.reached_job import ReachabilityCheck
+from quorepo.storage.git.tables.fork_reach import ReachableOnly, RefValues
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy
@@ -55,7 +55,9 @@ class Ingest(Job[Ingested]):
         refused: dict[bytes, str] = {}
         usable = None
         if self.fork is not None:
-            usable = Without(existing, Reached(context, existing, self.fork, self.near))
+            usable = ReachableOnly(
+                existing, ReachabilityCheck(context, existing, self.fork, self.near)
+            )
         pack = ingest_pack(
             self.upload,
             context.repository.layout,

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.sums.head import drop_sums
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 
 TENANTS = 10
 MODELS = ("tasks/t0/living", "tasks/t0/deleted")
@@ -101,8 +101,8 @@ def _link(shared: dict[str, str], home: str, layout: GroupLayout) -> None:
     for name, source in shared.items():
         try:
             os.link(source, f"{home}/{name}")
-        except OSError:  # `share` handles the limit of links, and raises all else
-            share(Path(source), Path(home, name), layout.copies)
+        except OSError:  # `link_or_copy` handles the limit of links, and raises all else
+            link_or_copy(Path(source), Path(home, name), layout.copies)
             shared[name] = f"{home}/{name}"
 
 

@@ -289,7 +289,7 @@ def _signatures(existing: PackSet) -> Iterator[tuple[str, Target]]:
             found = signature_formats.read_certificate(_armored(b"PGP PUBLIC KEY BLOCK", data))
         if found is not None:
             signature_formats.validity_of(found.content)
-            signature_formats.merged(found.content, found.content)
+            signature_formats.merge_certificates(found.content, found.content)
             check(signed, found.content)
 
     def add_ssh_key(data: bytes) -> None:

@@ -24,7 +24,7 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.builder import base_bundle
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectInfos
-from quorepo.storage.git.builder.negotiation import negotiate_at_once
+from quorepo.storage.git.builder.negotiation import try_negotiate_inline
 from quorepo.storage.git.protocol import (
     fetch_answer,
     fetch_parser,
@@ -123,7 +123,7 @@ class StoredRepository:
         except QuorepoError as error:
             return fetch_answer.request_error(request, str(error))
         # What needs no worker is the same without one.
-        at_once = negotiate_at_once(self.objects(), request, view.tips())
+        at_once = try_negotiate_inline(self.objects(), request, view.tips())
         assert at_once in (None, negotiation)
         preamble = fetch_answer.fetch_preamble(request, negotiation)
         if not fetch_answer.sends_pack(request, negotiation):

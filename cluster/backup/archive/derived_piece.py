@@ -16,7 +16,7 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.disk.layout import DERIVED_KINDS, derived_path
-from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.links import CopyFailed, link_or_copy
 from quorepo.storage.processes.logs import fields
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ def link_derived(folder: Path, pack_path: Path, digest: bytes, copies: Path) -> 
     for kind in DERIVED_KINDS:
         with contextlib.suppress(FileNotFoundError, FileExistsError, CopyFailed):
             target = derived_path(pack_path, digest, kind)
-            share(_fetched_path(folder, digest, kind), target, copies)
+            link_or_copy(_fetched_path(folder, digest, kind), target, copies)
 
 
 def _fetched_path(folder: Path, digest: bytes, kind: str) -> Path:

@@ -28,7 +28,7 @@ from quorepo.storage.disk.layout import (
     fsync_dir,
 )
 from quorepo.storage.disk.lfs_files import lfs_oid
-from quorepo.storage.disk.links import share
+from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.placing import RepositoryPacks, place_packs
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
@@ -62,7 +62,7 @@ def install_packs(
 
     `fetched` is the folder of `fetch_packs`, on the same file system. It must not be the
     quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
-    not there must be somewhere in the group. Raises PackNowhere, CopyFailed.
+    not there must be somewhere in the group. Raises PackFileMissing, CopyFailed.
     """
     layout = GroupLayout(data_dir, rebuilt.position.group)
     layout.create()
@@ -79,7 +79,7 @@ def install_packs(
         for source, target in zip(fetched_paths(fetched, place.digest), targets, strict=True):
             failpoint("restore.install.before_link")
             try:
-                share(source, target, layout.copies)
+                link_or_copy(source, target, layout.copies)
             except FileNotFoundError, FileExistsError:
                 if not target.exists():
                     held.append(
@@ -105,7 +105,7 @@ def _install_lfs_files(
         if not is_left_out(place.digest) and not (target := layout.lfs_path(oid)).exists():
             failpoint("restore.install.before_link")
             target.parent.mkdir(mode=0o700, exist_ok=True)
-            share(fetched_paths(fetched, place.digest)[0], target, layout.copies)
+            link_or_copy(fetched_paths(fetched, place.digest)[0], target, layout.copies)
     sync_file_system(layout.state_dir)
 
 

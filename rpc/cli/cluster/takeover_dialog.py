@@ -49,7 +49,11 @@ def stopped_node(
     from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
     from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.disk.disk_error import finding, read_note, refuse_failed_disk
+    from quorepo.storage.disk.disk_error import (
+        describe_failure,
+        read_disk_error,
+        refuse_failed_disk,
+    )
     from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
 
     try:
@@ -66,8 +70,8 @@ def stopped_node(
             # A recorded disk error is only a warning for `others`: no cluster is built on them.
             refuse_failed_disk(node.node.data_dir, config)
             for other in others:
-                if (noted := read_note(other)) is not None:
-                    note(f"warning: {finding(other, noted)}")
+                if (noted := read_disk_error(other)) is not None:
+                    note(f"warning: {describe_failure(other, noted)}")
 
             scratch = stack.enter_context(_dry_run_folder()) if dry_run else None
             yield node, scratch  # the handlers below also catch the errors of the caller's block

@@ -159,12 +159,12 @@ def _top_down(root: Path) -> Iterator[Path]:
 
 def _noted_error(path: Path, config: Path) -> Finding | None:
     try:
-        note = disk_error.read_note(path)
+        note = disk_error.read_disk_error(path)
     except OSError as error:
         return Finding(2, "error", str(error), "check the directory's permissions, and its disk")
     if note is None:
         return None
-    what = f"the node cannot start: {disk_error.finding(path, note)}"
+    what = f"the node cannot start: {disk_error.describe_failure(path, note)}"
     return Finding(2, "error", what, disk_error.next_step(config))
 
 

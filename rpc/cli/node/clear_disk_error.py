@@ -51,7 +51,7 @@ def clear_disk_error(
     """
     require_linux()
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.disk.disk_error import clear_note, finding, read_note
+    from quorepo.storage.disk.disk_error import describe_failure, read_disk_error, remove_disk_error
     from quorepo.storage.errors import ConfigError
 
     if accept_lost_access and not accept_state:
@@ -62,14 +62,14 @@ def clear_disk_error(
         data_dir = load_config(Path(config)).node.data_dir
         if accept_state:
             line = _accept_states(data_dir, config, yes=yes, loses_access=accept_lost_access)
-        if (found := read_note(data_dir)) is not None:
-            note(finding(data_dir, found))
+        if (found := read_disk_error(data_dir)) is not None:
+            note(describe_failure(data_dir, found))
             confirm(
                 "Is the disk checked, healthy and remounted, so that the node may use it again?",
                 yes=yes,
                 again=f"quorepo node clear-disk-error --config {shlex.quote(config)} --yes",
             )
-            clear_note(data_dir)
+            remove_disk_error(data_dir)
     except ConfigError as error:
         raise Failure(error.message, next_step=error.next_step) from error
     except OSError as error:

@@ -42,7 +42,7 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     from quorepo.cluster.disk.exporting import export_node
     from quorepo.cluster.tier.offline_loads import OfflineLoads
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.disk.disk_error import finding, read_note
+    from quorepo.storage.disk.disk_error import describe_failure, read_disk_error
     from quorepo.storage.errors import ConfigError, FatalError, InvalidArgument, Rejected
     from quorepo.storage.names import normalize_path
 
@@ -52,8 +52,11 @@ def export(target: Path, config: str, below: str, output: str) -> None:
     try:
         node = load_config(Path(config))
         below = normalize_path(below) if below.strip("/") else ""
-        if (noted := read_note(node.node.data_dir)) is not None:
-            note(f"warning: {finding(node.node.data_dir, noted)}; write the export to another disk")
+        if (noted := read_disk_error(node.node.data_dir)) is not None:
+            note(
+                f"warning: {describe_failure(node.node.data_dir, noted)}; "
+                "write the export to another disk"
+            )
 
         with progress("export") as advance:
             done = export_node(

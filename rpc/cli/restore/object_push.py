@@ -13,7 +13,7 @@ from quorepo.rpc.cli.restore.live_repository import missing_object_ids
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected
-from quorepo.storage.git.builder.pack_output import PackForm
+from quorepo.storage.git.builder.pack_output import PackOptions
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.objects.pack_entries import encode_header
@@ -125,7 +125,7 @@ class ObjectPush:
                 options = ""
             file.write(FLUSH)
             file.flush()
-            write_pack(file, selection, PackForm(is_thin=bool(self._common)))
+            write_pack(file, selection, PackOptions(is_thin=bool(self._common)))
         transfers = self._client.transfers
         report = transfers.receive_pack(self._plan.path, self._body, timeout_s=_TIMEOUT_S)
         return _accepted(b"".join(report), [change.name for change in changes])

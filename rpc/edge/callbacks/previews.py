@@ -28,7 +28,7 @@ from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
-from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.links import CopyFailed, link_or_copy
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.processes.tasks import shielded
@@ -247,7 +247,7 @@ def _link(sources: list[Path], target: Path, copies: Path) -> bool:
     """Links the first source that exists. A hard link outlasts a consolidation."""
     for source in sources:
         try:
-            share(source, target, copies)
+            link_or_copy(source, target, copies)
         except FileNotFoundError:
             continue
         except CopyFailed as error:

@@ -44,7 +44,7 @@ from quorepo.storage.errors import (
     WorkerBug,
 )
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
-from quorepo.storage.git.builder.negotiation import negotiate_at_once
+from quorepo.storage.git.builder.negotiation import try_negotiate_inline
 from quorepo.storage.git.builder.small_fetch import small_pack
 from quorepo.storage.git.protocol.fetch_answer import (
     EARLY_KEEPALIVE,
@@ -60,8 +60,8 @@ from quorepo.storage.git.protocol.fetch_answer import (
 )
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.upload_pack import excluded_tips, included_tags
-from quorepo.storage.git.tables.commit_reader import existing
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, spend
+from quorepo.storage.git.tables.commit_reader import existing_oids
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget, spend
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
@@ -299,7 +299,7 @@ class FetchHandler:
             return small_pack(view.packs, request, negotiation, tags)
 
         with contextlib.suppress(TooMuchWork):
-            return at_once(make, ReadBudget())
+            return run_with_budget(make, ReadBudget())
         return None
 
     def _take_preamble(self) -> bytes:
@@ -381,7 +381,7 @@ class FetchHandler:
         grace_s = min(_CHECKOUT_GRACE_S, self._parts.storage_config.prune_grace_s)
         former = await reads.named_before(view, None, grace_s, since_ms)
         # An early prune may have taken some.
-        return former and await reads.states.in_thread(lambda: existing(view.packs, former))
+        return former and await reads.states.in_thread(lambda: existing_oids(view.packs, former))
 
     async def _negotiate_with(
         self, view: RepositoryView, former: Sequence[bytes] = ()
@@ -401,7 +401,7 @@ class FetchHandler:
             is_plain = not (request.haves or request.deepens or request.client_shallow)
             if self._parts.reads.loads.is_on and is_plain and set(request.wants).issubset(tips):
                 return Negotiation()  # without packs, so that their load can show progress
-            found = negotiate_at_once(view.packs, request, tips)
+            found = try_negotiate_inline(view.packs, request, tips)
             return found or Negotiate(request, tips, excluded_tips(request, refs))
 
         async def ask() -> Negotiation:
@@ -418,7 +418,7 @@ class FetchHandler:
         """Calls `function` on the event loop if its work is small, and otherwise in a thread."""
         if is_cheap(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
-                return at_once(function, ReadBudget())
+                return run_with_budget(function, ReadBudget())
 
         def charged() -> T:
             spend(_STEPS_PER_LINE * weighted_lines(self._request))

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.builder.pack_builder import form_for
+from quorepo.storage.git.builder.pack_builder import pack_options_for
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.upload_pack import included_tags
@@ -90,7 +90,7 @@ def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -
     """Returns the cache key of the pack for a fetch, from the request, its negotiation and the
     repository's hash `source` (`source_digest`). Only the common haves count.
     """
-    form = [*form_for(request, negotiation), request.include_tag, request.filter]
+    form = [*pack_options_for(request, negotiation), request.include_tag, request.filter]
     return _digest(
         [
             b"answer",

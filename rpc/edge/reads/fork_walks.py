@@ -23,7 +23,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.maintenance.odd_pointers import FindOddPointers
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, charge, run_with_budget
 from quorepo.storage.processes.tasks import log_failure, shielded
 from quorepo.storage.workers.jobs import Job
 
@@ -159,7 +159,7 @@ class ForkWalks:
             return {pointers[blob] for blob in stored}, {pointers[blob] for blob in reached}
 
         with contextlib.suppress(TooMuchWork):
-            return at_once(find, ReadBudget())
+            return run_with_budget(find, ReadBudget())
         return await self.with_long_walks(view, find)
 
     async def unreached(
@@ -180,7 +180,7 @@ class ForkWalks:
             return guarded - self._reads.forks.reached(view, guarded)
 
         with contextlib.suppress(TooMuchWork):
-            return at_once(find, ReadBudget())
+            return run_with_budget(find, ReadBudget())
         return await self.with_long_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:

@@ -24,7 +24,12 @@ from quorepo.storage.git.tables.commit_graph import has_commit_graphs
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.fork_reach import Epoch, ReachabilityWalk, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
+from quorepo.storage.packs.read_budget import (
+    TooMuchWork,
+    charge,
+    is_on_event_loop,
+    leave_event_loop,
+)
 
 _STEPS_MAX = 1500  # commits that one query passes in this process: 10 to 20 ms
 _WALKED_MAX = 20_000  # commits of one fork that this process keeps
@@ -64,7 +69,7 @@ class _Fork:
 class Forks:
     """Checks and caches which objects a fork's refs ever reached, so that the rest stay hidden.
 
-    Its methods may block. Inside `at_once`, they raise TooMuchWork instead.
+    Its methods may block. Inside `run_with_budget`, they raise TooMuchWork instead.
     """
 
     def __init__(self, memory: MemoryCaches, readers: Mapping[int, StateReader]) -> None:
@@ -98,7 +103,7 @@ class Forks:
         with self._current(view) as fork:
             verdicts = {oid: _verdict(fork, view, reader, oid, spend) for oid in oids}
         if open_oids := [oid for oid, verdict in verdicts.items() if verdict is None]:
-            give_up()
+            leave_event_loop()
             raise NeedsLongWalk(open_oids)
         return {oid for oid, verdict in verdicts.items() if verdict}
 
@@ -136,11 +141,11 @@ class Forks:
     def _current(self, view: RepositoryView) -> Iterator[_Fork]:
         """Locks the fork's record, and brings its ref values up to the view's revision."""
         fork = self._fork(view)
-        if not fork.lock.acquire(blocking=not is_limited()):
+        if not fork.lock.acquire(blocking=not is_on_event_loop()):
             raise TooMuchWork
         try:
             if fork.counter is None or fork.counter < view.row.counter:
-                give_up()
+                leave_event_loop()
                 values = self._readers[view.group].read(
                     lambda state: ref_values(
                         state, view.history_id, fork.counter, view.since_ms, view.uncounted_refs

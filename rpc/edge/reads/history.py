@@ -48,7 +48,7 @@ from quorepo.storage.history.streams import (
 )
 from quorepo.storage.packs.pack_set import last_repair_ns
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.workers.jobs import Job
 
 # Commits and trees looked at on the event loop, before a reader thread is asked.
@@ -222,7 +222,7 @@ class HistoryReads:
     def _at_once[T](self, view: RepositoryView, function: Callable[[History], T]) -> T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
         back would cost a fifth of that. Raises TooMuchWork."""
-        return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), ReadBudget())
+        return run_with_budget(lambda: function(self.history(view, _BUDGET_AT_ONCE)), ReadBudget())
 
     async def ask[Answer, T](
         self,

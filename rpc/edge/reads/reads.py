@@ -41,12 +41,17 @@ from quorepo.storage.errors import (
     QuorepoError,
     RepositoryNotFound,
 )
-from quorepo.storage.git.builder.small_fetch import open_graph
+from quorepo.storage.git.builder.small_fetch import try_load_graphs
 from quorepo.storage.moments import Moment, split_address
-from quorepo.storage.names import AT, invisible_part
+from quorepo.storage.names import AT, describe_invisible
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
-from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once, require_long_read
+from quorepo.storage.packs.read_budget import (
+    ThreadBudget,
+    TooMuchWork,
+    require_long_read,
+    run_with_budget,
+)
 from quorepo.storage.processes.tasks import shielded
 
 Consistency = Literal["linearizable", "local"]
@@ -138,10 +143,10 @@ class Reads:
             return False
         if len(view.pack_rows) - view.held_packs <= _NEW_PACKS_AT_ONCE_MAX:
             sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
-            open_packs = open_graph if with_graph else open_newest
+            open_packs = try_load_graphs if with_graph else open_newest
             try:
                 # A thread's budget, because the loop's would not let it open anything.
-                if at_once(lambda: open_packs(view.packs, sizes), ThreadBudget()):
+                if run_with_budget(lambda: open_packs(view.packs, sizes), ThreadBudget()):
                     return True
             except TooMuchWork:
                 return False  # a small pack has large commits, which are for the workers
@@ -157,7 +162,7 @@ class Reads:
     async def _open_packs(self, view: RepositoryView) -> None:
         # A reader of a damaged pack gets the error, and a worker reads what is too large.
         with contextlib.suppress(QuorepoError):
-            await self.states.in_thread(lambda: open_graph(view.packs))
+            await self.states.in_thread(lambda: try_load_graphs(view.packs))
 
     def stored_here(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
         """Returns those `oids` that the repository has on this disk; none if its packs are evicted.
@@ -416,7 +421,7 @@ class Reads:
         prefix = ""
         for component in path.split("/"):
             prefix += f"{component}/"
-            if not (problem := invisible_part(component)) or is_temporary(path):
+            if not (problem := describe_invisible(component)) or is_temporary(path):
                 continue
             if not (self._directory.paths(limit=1, prefix=prefix) or self.lookup(path)):
                 raise InvalidArgument(

@@ -32,7 +32,7 @@ from quorepo.storage.git.protocol.ref_table_file import RefsOrigin
 from quorepo.storage.moments import Moment
 from quorepo.storage.names import AT
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_memory import Counted
+from quorepo.storage.packs.pack_memory import MemoryAccounted
 from quorepo.storage.packs.pack_set import (
     PackCache,
     PackSet,
@@ -41,7 +41,7 @@ from quorepo.storage.packs.pack_set import (
     last_repair_ns,
 )
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.read_budget import give_up, spend
+from quorepo.storage.packs.read_budget import leave_event_loop, spend
 
 _REFS_PER_STEP = 2
 
@@ -187,7 +187,7 @@ class RepositoryView:
         packs = self._packs
         if packs is not None:  # who has the lock may hold it for long
             return packs
-        give_up()
+        leave_event_loop()
         with self._lock:
             packs = self._packs
             if packs is None:
@@ -201,10 +201,10 @@ class RepositoryView:
 
     def require_lease(self) -> None:
         """Raises NeedsLoad unless the view's packs are pinned on this disk; `States.in_thread` then
-        loads them from cold storage. Below `at_once` it raises TooMuchWork instead.
+        loads them from cold storage. Below `run_with_budget` it raises TooMuchWork instead.
         """
         if not self._loads.is_leased(self._own_packs):
-            give_up()
+            leave_event_loop()
             raise NeedsLoad(self._own_packs)
 
     @property
@@ -218,7 +218,7 @@ class RepositoryView:
         held = self._packs or self._packs_before
         return held is not None and held.holds_any(packs)
 
-    def counted_parts(self) -> list[Counted]:
+    def counted_parts(self) -> list[MemoryAccounted]:
         """Returns the Python objects of the view's open packs whose memory counts against the limit
         on open packs.
         """
@@ -286,7 +286,7 @@ class RepositoryView:
     def _table(self) -> RefTable:
         if self.stored is not None:
             return self.stored.table
-        give_up()
+        leave_event_loop()
         peeled = self._peel(self.refs)
         with self._lock:
             if self.stored is None:

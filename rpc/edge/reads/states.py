@@ -23,7 +23,7 @@ from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.request.slots import FairThreads
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import AbsentPack, LimitExceeded, Unavailable
-from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.workers.excerpts import NeedsExcerpt, cache_excerpt
 
 _READER_THREADS = 4
@@ -126,7 +126,7 @@ class States:
         run: Callable[[Callable[[], T]], Awaitable[T]] = self._threads.run
         while True:
             try:
-                return await self._with_packs(run, lambda: at_once(function, budget))
+                return await self._with_packs(run, lambda: run_with_budget(function, budget))
             except NeedsExcerpt as need:
                 job, repository = need.job, need.repository
             except TooMuchWork:

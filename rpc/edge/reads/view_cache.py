@@ -101,7 +101,7 @@ class ViewCache:
 
     def _trim(self) -> None:
         """Closes the packs that exceed the limit on memory. Mostly it returns at once."""
-        if (tally := self._memory.new_tally_if_due()) is None:
+        if (tally := self._memory.new_counter_if_due()) is None:
             return
         for age, repository_id in enumerate(reversed(list(self._open))):
             if not tally.add(self._views[repository_id].counted_parts(), always=not age):

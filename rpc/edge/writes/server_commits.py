@@ -68,7 +68,7 @@ from quorepo.storage.operations.operation_jobs import (
     RunOperation,
     run_small_operation,
 )
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
@@ -442,7 +442,7 @@ class Operations:
         if not self._reads.are_open(view, with_graph=False):
             raise TooMuchWork
         fsck = self._fsck.policy(view.path)
-        return at_once(
+        return run_with_budget(
             lambda: run_small_operation(view.packs, ref, operation, self._limits, fsck),
             ReadBudget(),
         )

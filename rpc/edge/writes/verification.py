@@ -27,9 +27,9 @@ from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
-from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.links import CopyFailed, link_or_copy
 from quorepo.storage.errors import CorruptPack, QuorepoError, Unavailable
-from quorepo.storage.git.tables.fork_reach import RefValues, Without
+from quorepo.storage.git.tables.fork_reach import ReachableOnly, RefValues
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
@@ -175,7 +175,7 @@ class Verifier:
             upload = view.layout.new_upload()  # a job removes its upload, even if it must run again
             try:
                 if not job.held:
-                    await asyncio.to_thread(share, job.upload, upload, view.layout.copies)
+                    await asyncio.to_thread(link_or_copy, job.upload, upload, view.layout.copies)
                 checked = replace(job, upload=upload, fork=fork, near=near)
                 return await self._ingest(checked, target, on_progress)
             finally:
@@ -304,7 +304,7 @@ class Verification:
 
         def check() -> None:
             packs = PackSet((), target.object_format) if view is None else view.packs
-            check_tips(Without(packs, lambda oid: oid not in withheld), self._tips)
+            check_tips(ReachableOnly(packs, lambda oid: oid not in withheld), self._tips)
 
         await self._verifier.reads.states.in_thread(check)
         return self._verified(target)
@@ -316,7 +316,9 @@ class Verification:
         upload = layout.new_upload()
         try:
             if not ingested.pack:
-                await asyncio.to_thread(share, staged, upload, layout.copies, f"pack-{staged.name}")
+                await asyncio.to_thread(
+                    link_or_copy, staged, upload, layout.copies, f"pack-{staged.name}"
+                )
             return await self.verify_upload(target, upload, held=ingested.pack)
         except FileNotFoundError as error:  # the same pack, pushed elsewhere, took it along
             raise Unavailable("the pack is no longer staged", next_step="push again") from error

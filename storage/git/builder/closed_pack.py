@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from quorepo.storage.git.builder.selection import PackPart
 from quorepo.storage.git.tables.commit_graph import commit_graph_of
-from quorepo.storage.git.tables.commit_reader import CommitReader, Roots
+from quorepo.storage.git.tables.commit_reader import CommitReader, WalkRoots
 from quorepo.storage.git.tables.pack_changes import pack_changes
 from quorepo.storage.git.tables.roots import has_roots, pack_roots
 from quorepo.storage.git.tables.walk import commits_between
@@ -45,7 +45,7 @@ class SplitHistory:
     `outside` are its commits in other packs, and `inside` the first ones that it meets in this one.
     """
 
-    def __init__(self, reader: CommitReader, pack: PackFile, wants: Roots) -> None:
+    def __init__(self, reader: CommitReader, pack: PackFile, wants: WalkRoots) -> None:
         self._reader = reader
         self._pack = pack
         self.inside: list[bytes] = []

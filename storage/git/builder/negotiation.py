@@ -14,10 +14,10 @@ from quorepo.storage.git.builder.reachability import VisibleObjects, check_wants
 from quorepo.storage.git.builder.shallow import client_shallow, plan_shallow, reached_above
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables.commit_graph import has_commit_graphs
-from quorepo.storage.git.tables.commit_reader import CommitReader, existing
+from quorepo.storage.git.tables.commit_reader import CommitReader, existing_oids
 from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.read_budget import TooMuchWork, give_up
+from quorepo.storage.packs.read_budget import TooMuchWork, leave_event_loop
 
 # What is looked for in how many packs: beyond it a worker does it.
 _LOOKUPS_MAX = 20_000
@@ -46,7 +46,7 @@ def negotiate(
 
     wants = reader.roots(request.wants)
     excluded = reader.roots(deepen_not).commits
-    common = existing(reader.objects, request.haves)
+    common = existing_oids(reader.objects, request.haves)
     # Before protocol 2 the client gets its boundary before it names any have, and every later
     # round must compute the same boundary.
     uses_haves = request.deepen_relative and request.version == 2
@@ -74,7 +74,7 @@ def negotiate(
     return Negotiation(tuple(common), ready, plan.shallow, plan.unshallow)
 
 
-def negotiate_at_once(
+def try_negotiate_inline(
     objects: PackSet, request: FetchRequest, tips: Sequence[bytes]
 ) -> Negotiation | None:
     """Negotiates a simple fetch without a worker; returns None if that would take more than a few
@@ -96,7 +96,7 @@ def negotiate_at_once(
     if any(want not in objects for want in request.wants):
         return None
     shallow = CommitReader(objects).roots(request.wants).commits if request.deepens else []
-    return Negotiation(tuple(existing(objects, request.haves)), shallow=tuple(shallow))
+    return Negotiation(tuple(existing_oids(objects, request.haves)), shallow=tuple(shallow))
 
 
 def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes]) -> bool:
@@ -108,5 +108,5 @@ def _are_just_behind(objects: PackSet, commits: set[bytes], tips: Sequence[bytes
         walk = islice(ancestors(reader, reader.roots(tips).commits), _STEPS_BEHIND_MAX)
         return any(not commits for _ in map(commits.discard, walk))
     except TooMuchWork:
-        give_up()  # a thread may afford it
+        leave_event_loop()  # a thread may afford it
         return False

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git.builder.pack_output import PackForm
+from quorepo.storage.git.builder.pack_output import PackOptions
 from quorepo.storage.git.builder.pack_result import PackResult
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selector import select_objects
@@ -53,7 +53,7 @@ def build_pack(
     selection = select_objects(
         reader, request, negotiation, tags, meter.enumerating, tips=tips, uses_tables=uses_tables
     )
-    form = form_for(request, negotiation)
+    form = pack_options_for(request, negotiation)
     # Between rewritten deltas, references would save little and could make thousands of parts.
     form = form._replace(by_reference=by_reference and form.ofs_delta, checks_all=checks_all)
     meter.enumerated(len(selection))
@@ -71,11 +71,11 @@ def build_pack(
     return replace(result, exceeds_wants=selection.exceeds_wants)
 
 
-def form_for(request: FetchRequest, negotiation: Negotiation) -> PackForm:
+def pack_options_for(request: FetchRequest, negotiation: Negotiation) -> PackOptions:
     """Returns which kinds of delta the client can read."""
     # A partial clone lacks some bases, and a selection knows which only for blob:none.
     is_thin = request.thin_pack and request.filter in (None, _NO_BLOBS) and bool(negotiation.common)
-    return PackForm(is_thin, request.ofs_delta)
+    return PackOptions(is_thin, request.ofs_delta)
 
 
 class _Meter:

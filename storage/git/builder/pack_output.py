@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import BinaryIO, NamedTuple
 
-from quorepo.storage.git.builder.pack_result import PackResult, Part
+from quorepo.storage.git.builder.pack_result import ByteRange, PackResult
 from quorepo.storage.git.objects.pack_entries import encode_distance
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.fast_zlib import zlib
@@ -23,7 +23,7 @@ _HASHED_BYTES_MAX = 1 << 20  # a larger pack is hashed while it is sent
 _REFERENCE_BYTES_MIN = 1 << 18  # fewer are copied, because each part has a cost when it is sent
 
 
-class PackForm(NamedTuple):
+class PackOptions(NamedTuple):
     """The options of an outgoing pack, such as whether its receiver accepts thin packs and
     OFS_DELTAs.
     """
@@ -41,7 +41,7 @@ class PackOutput:
         self,
         file: BinaryIO,
         object_format: ObjectFormat,
-        form: PackForm,
+        form: PackOptions,
         total: int,
         written: Callable[[int, int], None],
     ) -> None:
@@ -55,12 +55,12 @@ class PackOutput:
         self._hash_bytes = object_format.hash_bytes
         self._hash = object_format.new_hash()
         self._is_hashed = True  # all that was written or named, but for `_named`
-        self._named: Part | None = None  # the last one, if nothing was written since
+        self._named: ByteRange | None = None  # the last one, if nothing was written since
         self._buffer: list[bytes] = []
         self._buffered = 0
         self.position = 0
         # What lies in the file is one part up to `_filed`, and another one from there on.
-        self._parts: list[Part] = []
+        self._parts: list[ByteRange] = []
         self._file_position = 0
         self._filed = 0
         self._file_crc32 = 0
@@ -93,7 +93,7 @@ class PackOutput:
         self._flush()
         self._end_part()
         self._hash_named()
-        self._named = Part(pack, start, end)
+        self._named = ByteRange(pack, start, end)
         self._parts.append(self._named)
         self.position += end - start
 
@@ -109,7 +109,7 @@ class PackOutput:
         is_all = self._named == (pack, HEADER_BYTES, self.position)
         if pack and is_all and pack.pack_bytes == pack_bytes:
             # A header and one whole pack: that pack, as it is stored.
-            parts = (Part(pack, 0, pack_bytes),)
+            parts = (ByteRange(pack, 0, pack_bytes),)
             return PackResult(
                 pack_bytes, objects, reused, parts, is_sealed=True, unchecked=unchecked
             )
@@ -131,7 +131,7 @@ class PackOutput:
 
     def _end_part(self) -> None:
         if self._file_position > self._filed:
-            self._parts.append(Part(None, self._filed, self._file_position))
+            self._parts.append(ByteRange(None, self._filed, self._file_position))
             self._filed = self._file_position
 
     def _flush(self) -> None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from quorepo.storage.packs.packfile import PackFile
 
 
-class Part(NamedTuple):
+class ByteRange(NamedTuple):
     """A byte range to send as part of a pack.
 
     It lies in the stored `pack`. If that is None, it lies in a file written for this fetch.
@@ -33,7 +33,7 @@ class PackResult:
     pack_bytes: int
     objects: int
     reused: int
-    parts: tuple[Part, ...]
+    parts: tuple[ByteRange, ...]
     is_sealed: bool
     exceeds_wants: bool = False
     file_crc32: int = 0

@@ -17,7 +17,7 @@ from typing import BinaryIO
 from quorepo.storage.git.builder.copier import Copier
 from quorepo.storage.git.builder.delta_plan import plan_deltas
 from quorepo.storage.git.builder.encoder import Encoder
-from quorepo.storage.git.builder.pack_output import AT_CLIENT, PackForm, PackOutput
+from quorepo.storage.git.builder.pack_output import AT_CLIENT, PackOptions, PackOutput
 from quorepo.storage.git.builder.pack_result import PackResult
 from quorepo.storage.git.builder.selection import PackPart, Place, Selection
 from quorepo.storage.git.objects.pack_entries import with_base
@@ -31,7 +31,7 @@ _HEAD_BYTES = 4096  # of a stored entry, far more than its header; `PackOutput.c
 def write_pack(
     file: BinaryIO,
     selection: Selection,
-    form: PackForm,
+    form: PackOptions,
     written: Callable[[int, int], None] = lambda done, total: None,
 ) -> PackResult:
     """Writes `selection` as a pack. After each megabyte, `written` gets the number of objects that
@@ -64,7 +64,7 @@ class _PackWriter:
         self,
         file: BinaryIO,
         selection: Selection,
-        form: PackForm,
+        form: PackOptions,
         written: Callable[[int, int], None],
     ) -> None:
         # This does not refer to the writer: a cycle would keep the selection in memory.

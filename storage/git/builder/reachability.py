@@ -13,7 +13,7 @@ from itertools import chain, islice
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of
-from quorepo.storage.git.tables.commit_reader import CommitReader, Roots, tree_entry_pattern
+from quorepo.storage.git.tables.commit_reader import CommitReader, WalkRoots, tree_entry_pattern
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, pack_changes
 from quorepo.storage.git.tables.walk import ancestors
 from quorepo.storage.packs.pack_set import PackSet
@@ -40,7 +40,7 @@ class _Tips:
         self._reader = reader
 
     @cached_property
-    def roots(self) -> Roots:
+    def roots(self) -> WalkRoots:
         """All tips and the targets of their tags, by type."""
         return self._reader.roots(self._oids)
 

@@ -19,7 +19,7 @@ from quorepo.storage.workers.jobs import Job, JobContext
 _NEAR_TREES_MAX = 256
 
 
-class Reached:
+class ReachabilityCheck:
     """Decides whether a stored object is reachable from a given set of current or former ref
     targets (`values`), and tries the cheapest proofs first.
 
@@ -153,7 +153,7 @@ class FindReached(Job[dict[bytes, bool]]):
         """Maps each requested object to whether the refs reach it, and omits those that are
         undecided at the time limit.
         """
-        reached = Reached(context, context.repository.open(), self.values)
+        reached = ReachabilityCheck(context, context.repository.open(), self.values)
         is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed
         verdicts = dict.fromkeys(filter(is_known, self.oids), True)
 

@@ -39,7 +39,7 @@ class _HeaderBases(dict[int, int]):
                 raise pack.damaged(offset, "delta without a base") from None
         if len(self) < _CACHED_BASES_MAX:
             self[number] = base
-            pack.note_kept(_CACHED_BASE_BYTES)
+            pack.account_memory(_CACHED_BASE_BYTES)
         return base
 
 

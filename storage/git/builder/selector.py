@@ -16,9 +16,9 @@ from quorepo.storage.git.builder.delta_plan import pair_by_size
 from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.builder.shallow import client_shallow
 from quorepo.storage.git.builder.table_selection import (
-    parts_of_range,
+    commits_adding_large_files,
     prefer_deltas,
-    with_large_new_files,
+    select_from_tables,
 )
 from quorepo.storage.git.builder.tree_selection import TreeSelection
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
@@ -88,12 +88,12 @@ class _Selector:
         tabled: list[PackPart] = []
         to_compare = set(commits.new)  # the commits whose trees must be read
         if uses_tables and self._needs_trees:
-            tabled, to_compare = parts_of_range(self._reader, commits, self._grafts)
+            tabled, to_compare = select_from_tables(self._reader, commits, self._grafts)
         parts = closed + tabled
         for part in parts:
             self._filter_part(part)
             # The trees may show that a large file which is new to a table was only moved.
-            to_compare.update(with_large_new_files(part, commits, bool(self._grafts)))
+            to_compare.update(commits_adding_large_files(part, commits, bool(self._grafts)))
 
         compared = [oid for oid in commits.new if oid in to_compare]  # newest first
         trees = self._read_trees(commits, compared, compares=bool(parts))
@@ -217,7 +217,7 @@ class _Selector:
         else:
             trees.select_all(roots)
         if boundary:
-            trees.drop_moved(boundary, named)
+            trees.deselect_moved(boundary, named)
         return trees
 
     def _similar_haves(self, commits: CommitRange) -> Sequence[bytes]:

@@ -15,7 +15,7 @@ from itertools import takewhile
 
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH, FetchRequest
-from quorepo.storage.git.tables.commit_reader import CommitReader, Roots
+from quorepo.storage.git.tables.commit_reader import CommitReader, WalkRoots
 from quorepo.storage.git.tables.walk import ancestors, commits_between
 from quorepo.storage.packs.packfile import COMMIT
 
@@ -47,7 +47,7 @@ def client_shallow(reader: CommitReader, request: FetchRequest) -> tuple[bytes, 
 def plan_shallow(
     reader: CommitReader,
     request: FetchRequest,
-    wants: Roots,
+    wants: WalkRoots,
     visible: Callable[[], Container[bytes]],
     excluded: Sequence[bytes] = (),
     client_commits: Sequence[bytes] = (),

@@ -12,7 +12,7 @@ import io
 from collections.abc import Iterator, Sequence
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.builder.pack_builder import form_for
+from quorepo.storage.git.builder.pack_builder import pack_options_for
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selector import select_objects
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
@@ -25,7 +25,7 @@ from quorepo.storage.git.tables.commit_graph import (
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.read_budget import charge, give_up
+from quorepo.storage.packs.read_budget import charge, leave_event_loop
 
 _SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
 _CACHED_BYTES_MAX = 2 * 1024 * 1024  # of commits and trees, for one revision
@@ -33,7 +33,7 @@ _CACHED_BYTES_MAX = 2 * 1024 * 1024  # of commits and trees, for one revision
 _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
 
 
-def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
+def try_load_graphs(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
     """Opens a repository's packs and loads their commit graphs, so that a small fetch can be
     answered without a worker; returns False if that would take long. In a thread it loads
     everything. Given the packs' `sizes` in bytes, it loads only what the few newest small packs
@@ -59,13 +59,13 @@ def small_pack(
     tags: Sequence[tuple[bytes, bytes]],
 ) -> bytes:
     """Builds a small fetch's whole pack in memory, without copying byte ranges of stored packs as
-    `pack_builder.build_pack` does. Call it inside `read_budget.at_once`.
+    `pack_builder.build_pack` does. Call it inside `read_budget.run_with_budget`.
 
     Raises TooMuchWork if the fetch is too large, or `objects` are not open.
     """
     commits = _commits.get(objects)
     if commits is None:
-        give_up()
+        leave_event_loop()
         commits = CommitCache()
     reader = _CountingReader(objects, commits)
     with _counting_growth(objects, commits):
@@ -77,7 +77,7 @@ def small_pack(
         for number in part.numbers():
             charge(ends[number] - offsets[number])
     file = io.BytesIO()
-    write_pack(file, selection, form_for(request, negotiation))
+    write_pack(file, selection, pack_options_for(request, negotiation))
     return file.getvalue()
 
 
@@ -89,7 +89,7 @@ def _counting_growth(objects: PackSet, commits: CommitCache) -> Iterator[None]:
         yield
     finally:
         size = commits.estimated_bytes()
-        objects.note_kept(max(0, size - objects.kept_bytes))
+        objects.account_memory(max(0, size - objects.kept_bytes))
         if size > _CACHED_BYTES_MAX:
             _commits[objects] = CommitCache()
 
@@ -97,7 +97,7 @@ def _counting_growth(objects: PackSet, commits: CommitCache) -> Iterator[None]:
 def _stay_small(count: int) -> None:
     """Raises TooMuchWork if `count` commits or objects are too many for a small fetch."""
     if count > _SELECTED_MAX:
-        give_up()
+        leave_event_loop()
 
 
 class _CountingReader(CommitReader):

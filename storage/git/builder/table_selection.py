@@ -22,7 +22,7 @@ _MANY_COMMITS = 16
 _COMMON_PER_NEW_MAX = 20  # commits of the client that are searched for the new commits' objects
 
 
-def parts_of_range(
+def select_from_tables(
     reader: CommitReader, commits: CommitRange, grafts: Set[bytes]
 ) -> tuple[list[PackPart], set[bytes]]:
     """Selects the objects that a fetch sends for `commits`, from each pack's precomputed lists of
@@ -69,7 +69,9 @@ def _lacked(part: PackPart, changes: PackChanges, ranks: Collection[int]) -> Col
     return set(numbers).difference(changes.entries_of(part.common, min(ranks)))
 
 
-def with_large_new_files(part: PackPart, commits: CommitRange, is_shallow: bool) -> Iterator[bytes]:
+def commits_adding_large_files(
+    part: PackPart, commits: CommitRange, is_shallow: bool
+) -> Iterator[bytes]:
     """Yields the fetched commits that added a large file, according to one pack's precomputed lists
     of what each commit changed. Their trees may show that it was moved or renamed, or has an
     earlier version in another pack.

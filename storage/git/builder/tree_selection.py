@@ -93,7 +93,7 @@ class TreeSelection:
             last = [tree]
             self._count(len(self.chosen))
 
-    def drop_moved(self, client_trees: Sequence[bytes], kept: set[bytes]) -> None:
+    def deselect_moved(self, client_trees: Sequence[bytes], kept: set[bytes]) -> None:
         """Deselects the objects, except `kept`, that the client already has at any path of its root
         trees `client_trees`, such as moved files. It reads them only if many chosen bytes have no
         previous version.

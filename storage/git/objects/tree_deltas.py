@@ -26,7 +26,7 @@ Entry = tuple[bytes, bytes, bytes]  # mode as text, name, raw id
 TreeName = int | bytes
 
 
-class Origin(NamedTuple):
+class StoredTree(NamedTuple):
     """How a tree is stored in a pack: whole, or as a delta against a base tree."""
 
     name: TreeName
@@ -75,7 +75,7 @@ def ends_of(entries: Iterable[Entry], hash_bytes: int, start: int = 0) -> array[
 
 
 def replaced_entries(
-    origin: Origin, content: bytes, right: TreeEnds, hash_bytes: int
+    origin: StoredTree, content: bytes, right: TreeEnds, hash_bytes: int
 ) -> list[bytes] | None:
     """Returns the entries of a delta-encoded tree whose object ids may differ from those in its
     delta base. Only these need validation. Returns None if names or modes may differ too, or if the

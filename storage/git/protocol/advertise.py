@@ -15,7 +15,7 @@ from typing import Literal
 
 from quorepo.storage.git.protocol import advertise as capabilities
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
-from quorepo.storage.git.protocol.ref_table import Form, RefTable
+from quorepo.storage.git.protocol.ref_table import ListingFormat, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.version import __version__
 
@@ -112,13 +112,13 @@ def advertise_upload_pack_v0(view: RefsView, version: int = 0) -> bytes:
     # git names the target of HEAD only where HEAD resolves; v2 has `unborn` for the rest.
     symbolic_head = view.head if view.detached_head is None and head_oid is not None else None
     words = capabilities.upload_pack_capabilities(view.object_format, symbolic_head)
-    return _advertisement(view, first, Form.V0, words, version)
+    return _advertisement(view, first, ListingFormat.V0, words, version)
 
 
 def advertise_receive_pack(view: RefsView, version: int = 0) -> bytes:
     """Returns the advertisement that a push sees: refs without HEAD and without peeled values."""
     words = capabilities.receive_pack_capabilities(view.object_format)
-    return _advertisement(view, None, Form.PLAIN, words, version)
+    return _advertisement(view, None, ListingFormat.PLAIN, words, version)
 
 
 def with_haves(advertisement: bytes, commits: Iterable[bytes]) -> bytes:
@@ -129,7 +129,7 @@ def with_haves(advertisement: bytes, commits: Iterable[bytes]) -> bytes:
     return b"".join([advertisement.removesuffix(FLUSH), *lines, FLUSH])
 
 
-def advertise_unborn(version: int = 0, client: PushClient = "any") -> bytes:
+def advertise_new_repository(version: int = 0, client: PushClient = "any") -> bytes:
     """Advertises a repository that the push will create. git creates it in its own object format,
     and other clients with SHA-1."""
     view = RefsView(head=None, detached_head=None, refs=(), object_format=ObjectFormat.SHA1)
@@ -140,7 +140,7 @@ def advertise_unborn(version: int = 0, client: PushClient = "any") -> bytes:
     # In a SHA-256 repository old git ends at `capabilities^{}` with the zero id of SHA-1. `.have`
     # it passes over, as every version does with objects that it lacks.
     first = _ref_line(ObjectFormat.SHA1.zero, b".have") if client == "old git" else None
-    return _advertisement(view, first, Form.PLAIN, words, version)
+    return _advertisement(view, first, ListingFormat.PLAIN, words, version)
 
 
 def advertise_capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) -> bytes:
@@ -155,7 +155,7 @@ def _ref_line(oid: bytes, name: bytes) -> bytes:
 
 
 def _advertisement(
-    view: RefsView, first: bytes | None, form: Form, words: bytes, version: int
+    view: RefsView, first: bytes | None, form: ListingFormat, words: bytes, version: int
 ) -> bytes:
     """Encodes the refs. The capabilities (`words`) go on line `first`, or on the first ref's."""
     lines = view.table.lines(form)

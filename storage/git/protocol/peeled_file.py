@@ -70,7 +70,7 @@ def peel_without_load(
     return found
 
 
-def keep_peeled(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
+def save_peeled_tags(repository: PackSetDescription, refs: Iterable[tuple[bytes, bytes]]) -> None:
     """Saves the targets of a repository's annotated tags in a file before its packs are evicted;
     `refs` are (name, id). Raises OSError.
     """

@@ -35,7 +35,7 @@ _SEARCHES_MAX = 16  # for a name in a block; parsing the block costs about twice
 _PARSED_BLOCKS_MAX = 128  # that a `RefMap` keeps: about 4 MiB, twice the size of their lines
 
 
-class Form(Enum):
+class ListingFormat(Enum):
     """The wire format of a ref listing: whether and where it shows peeled tags."""
 
     PLAIN = "plain"  # without what tags lead to
@@ -43,7 +43,7 @@ class Form(Enum):
     V0 = "v0"  # in a line of its own, behind the tag's
 
 
-class Block:
+class RefBlock:
     """A sorted run of refs within a ref table, stored as ready-made `ls-refs` lines."""
 
     __slots__ = (
@@ -59,10 +59,10 @@ class Block:
     )
 
     def __init__(self, lines: bytes, count: int, has_tags: bool, width: int) -> None:
-        """Creates a block from ref lines in `Form.PEELED`. An object id has `width` bytes."""
-        self._forms: dict[Form, bytes] = {Form.PEELED: lines}
+        """Creates a block from ref lines in `ListingFormat.PEELED`. An id has `width` bytes."""
+        self._forms: dict[ListingFormat, bytes] = {ListingFormat.PEELED: lines}
         if not has_tags:
-            self._forms |= {Form.PLAIN: lines, Form.V0: lines}
+            self._forms |= {ListingFormat.PLAIN: lines, ListingFormat.V0: lines}
         self.count = count
         self.has_tags = has_tags
         self.width = width
@@ -73,7 +73,7 @@ class Block:
         self._tags: tuple[RefRow, ...] | None = None
 
     @classmethod
-    def of(cls, rows: Sequence[RefRow], width: int) -> Block:
+    def of(cls, rows: Sequence[RefRow], width: int) -> RefBlock:
         """Encodes one or more sorted refs (name, id, peeled id) as a run of `ls-refs` lines;
         `width` is the bytes of an id.
         """
@@ -87,7 +87,7 @@ class Block:
             lines.append(b"%04x%b %b\n" % (size + len(name), hexlify(oid), name))
         return cls(b"".join(lines), len(rows), has_tags, width)
 
-    def lines(self, form: Form) -> bytes:
+    def lines(self, form: ListingFormat) -> bytes:
         """Returns this run of refs as pkt-lines in the wire format `form`, and caches them."""
         found = self._forms.get(form)
         if found is None:
@@ -97,14 +97,14 @@ class Block:
     @property
     def stored(self) -> bytes:
         """This run of refs as `ls-refs` lines with peeled tags, as the constructor takes them."""
-        return self._forms[Form.PEELED]
+        return self._forms[ListingFormat.PEELED]
 
     def rows(self) -> list[RefRow]:
         """Parses this run of ref lines into (name, id, peeled id) tuples, one for each ref. The
         result is not cached.
         """
         middle = 4 + 2 * self.width
-        lines = self._forms[Form.PEELED].split(b"\n")
+        lines = self._forms[ListingFormat.PEELED].split(b"\n")
         del lines[-1]
         if not self.has_tags:
             return [(line[middle + 1 :], unhexlify(line[4:middle]), None) for line in lines]
@@ -127,7 +127,7 @@ class Block:
 
         Bisects the bytes, because parsing the rows costs thirty times as much.
         """
-        lines = self._forms[Form.PEELED]
+        lines = self._forms[ListingFormat.PEELED]
         low, high = 0, len(lines)
         while low < high:
             start = lines.rfind(b"\n", low, (low + high) // 2) + 1 or low
@@ -148,7 +148,7 @@ class Block:
         line = lines[start + 5 + 2 * self.width : end]
         return start, end + 1 if end >= 0 and line.partition(_PEELED)[0] == name else start
 
-    def patched(self, changes: _Changes) -> list[Block]:
+    def patched(self, changes: _Changes) -> list[RefBlock]:
         """Applies ref updates and deletions to this run of refs, and returns the runs that replace
         it.
         """
@@ -158,29 +158,29 @@ class Block:
         # Deletions come last, so that a block that becomes empty stays so.
         for name, value in sorted(changes.items(), key=lambda change: change[1] is None):
             start, end = block.span(name)
-            line = b"" if value is None else Block.of([(name, *value)], self.width).stored
+            line = b"" if value is None else RefBlock.of([(name, *value)], self.width).stored
             lines = block.stored[:start] + line + block.stored[end:]
             if not lines:
                 return []
             has_tags = (block.has_tags or _PEELED in line) and _PEELED in lines
-            block = Block(lines, block.count + bool(line) - (end > start), has_tags, self.width)
+            block = RefBlock(lines, block.count + bool(line) - (end > start), has_tags, self.width)
         return [block]
 
-    def part(self, start: int, end: int) -> Block:
+    def part(self, start: int, end: int) -> RefBlock:
         """Returns the ref lines between two byte offsets as a run of their own. The range must not
         be empty.
         """
-        lines = self._forms[Form.PEELED]
+        lines = self._forms[ListingFormat.PEELED]
         if end - start == len(lines):
             return self
         lines = lines[start:end]
-        return Block(lines, lines.count(b"\n"), _PEELED in lines, self.width)
+        return RefBlock(lines, lines.count(b"\n"), _PEELED in lines, self.width)
 
     @property
     def digest(self) -> bytes:
         """The SHA-256 of this run of ref lines, with their peeled values."""
         if self._digest is None:
-            self._digest = hashlib.sha256(self._forms[Form.PEELED]).digest()
+            self._digest = hashlib.sha256(self._forms[ListingFormat.PEELED]).digest()
         return self._digest
 
     @property
@@ -204,7 +204,7 @@ class RefTable(Sequence[RefRow]):
 
     __slots__ = ("_firsts", "_starts", "blocks", "object_format")
 
-    def __init__(self, blocks: Sequence[Block], object_format: ObjectFormat) -> None:
+    def __init__(self, blocks: Sequence[RefBlock], object_format: ObjectFormat) -> None:
         self.blocks = tuple(blocks)
         self.object_format = object_format
         self._firsts = [block.first for block in self.blocks]
@@ -225,7 +225,7 @@ class RefTable(Sequence[RefRow]):
         for name, value in changes.items():
             number = max(0, self.block_of(name))
             by_block.setdefault(number, {})[name] = value
-        blocks: list[Block] = []
+        blocks: list[RefBlock] = []
         taken = 0
         for number, news in sorted(by_block.items()):
             blocks += self.blocks[taken:number]
@@ -238,7 +238,7 @@ class RefTable(Sequence[RefRow]):
         """Returns the table without the refs of these names and those below them."""
         ranges = self._ranges([name + b"/" for name in hidden])
         ranges += [(self._place(name), self._place(name + b"\0")) for name in hidden]
-        kept: list[Block] = []
+        kept: list[RefBlock] = []
         place = 0, 0
         for low, high in [*sorted(ranges), (self._end, self._end)]:
             kept += self._cut(place, low)
@@ -252,8 +252,8 @@ class RefTable(Sequence[RefRow]):
         return None if found is None else found.rows()[0]
 
     def block_of(self, name: bytes) -> int:
-        """Returns the index of the only sorted run of refs (`Block`) that can contain this name; -1
-        if it sorts before all refs.
+        """Returns the index of the only sorted run of refs (`RefBlock`) that can contain this name;
+        -1 if it sorts before all refs.
         """
         return bisect_right(self._firsts, name) - 1
 
@@ -287,7 +287,7 @@ class RefTable(Sequence[RefRow]):
         before = self.blocks[number].stored.count(b"\n", 0, start) if start else 0
         return self._starts[number] + before
 
-    def lines(self, form: Form, prefixes: Sequence[bytes] = ()) -> list[bytes]:
+    def lines(self, form: ListingFormat, prefixes: Sequence[bytes] = ()) -> list[bytes]:
         """Returns the protocol lines of the refs whose names start with one of `prefixes`; without
         prefixes, of all refs.
         """
@@ -359,7 +359,7 @@ class RefTable(Sequence[RefRow]):
                 end = high
         return ranges
 
-    def _cut(self, low: _Location, high: _Location) -> Iterator[Block]:
+    def _cut(self, low: _Location, high: _Location) -> Iterator[RefBlock]:
         """Yields the blocks from `low` to `high`, the first and the last trimmed to that range."""
         while low < high:
             number, start = low
@@ -425,24 +425,24 @@ class RefMap(Mapping[bytes, bytes]):
         return self._table.names(prefix)
 
 
-def _line(row: RefRow, form: Form) -> bytes:
+def _line(row: RefRow, form: ListingFormat) -> bytes:
     name, oid, peeled = row
     text = hexlify(oid)
     line = b"%04x%b %b\n" % (len(text) + len(name) + 6, text, name)
-    if peeled is None or form is Form.PLAIN:
+    if peeled is None or form is ListingFormat.PLAIN:
         return line
     text = hexlify(peeled)
     return line + b"%04x%b %b^{}\n" % (len(text) + len(name) + 9, text, name)
 
 
-def _blocks(rows: Sequence[RefRow], width: int) -> list[Block]:
+def _blocks(rows: Sequence[RefRow], width: int) -> list[RefBlock]:
     if len(rows) <= 2 * _BLOCK_ROWS:
-        return [Block.of(rows, width)] if rows else []
+        return [RefBlock.of(rows, width)] if rows else []
     starts: Iterable[int] = range(0, len(rows), _BLOCK_ROWS)
-    return [Block.of(rows[start : start + _BLOCK_ROWS], width) for start in starts]
+    return [RefBlock.of(rows[start : start + _BLOCK_ROWS], width) for start in starts]
 
 
-def _merged(rows: Iterable[RefRow], changes: _Changes, width: int) -> list[Block]:
+def _merged(rows: Iterable[RefRow], changes: _Changes, width: int) -> list[RefBlock]:
     values = {**{name: (oid, peeled) for name, oid, peeled in rows}, **changes}
     return _blocks([(name, *value) for name, value in sorted(values.items()) if value], width)
 

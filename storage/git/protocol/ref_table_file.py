@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_unsynced
-from quorepo.storage.git.protocol.ref_table import Block, RefTable
+from quorepo.storage.git.protocol.ref_table import RefBlock, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.processes.logs import fields
 
@@ -60,7 +60,7 @@ def read_ref_table(path: Path) -> tuple[RefsOrigin, RefTable] | None:
     blocks = []
     for size, count, has_tags in header["blocks"]:
         lines = content[start : start + size]
-        blocks.append(Block(lines, count, has_tags, object_format.hash_bytes))
+        blocks.append(RefBlock(lines, count, has_tags, object_format.hash_bytes))
         start += size
     return RefsOrigin(**header["origin"]), RefTable(blocks, object_format)
 

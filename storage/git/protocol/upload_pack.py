@@ -17,7 +17,7 @@ from quorepo.storage.git.protocol.fetch_request import (
     LsRefsRequest,
 )
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
-from quorepo.storage.git.protocol.ref_table import Form
+from quorepo.storage.git.protocol.ref_table import ListingFormat
 
 _REF_RULES = (
     b"%s",
@@ -35,7 +35,9 @@ def ls_refs(request: LsRefsRequest, view: RefsView) -> list[bytes]:
     packets: list[bytes] = []
     if not prefixes or b"HEAD".startswith(prefixes):
         packets += _head_line(request, view)
-    packets += view.table.lines(Form.PEELED if request.peel else Form.PLAIN, prefixes)
+    packets += view.table.lines(
+        ListingFormat.PEELED if request.peel else ListingFormat.PLAIN, prefixes
+    )
     packets.append(FLUSH)
     return packets
 

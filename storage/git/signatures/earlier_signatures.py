@@ -34,7 +34,9 @@ _SHORT_LENGTH_MAX = 191
 _SECRET_KEY, _SECRET_SUBKEY = b"\xc5\xff", b"\xc7\xff"
 
 
-def verifies_earlier(pgp: Any, payload: bytes, signature: bytes, key_id: str, cert: Any) -> bool:
+def verify_earlier_signature(
+    pgp: Any, payload: bytes, signature: bytes, key_id: str, cert: Any
+) -> bool:
     """Verifies a signature that was made before the newest self-signature of the certificate
     `cert`.
 

@@ -123,7 +123,7 @@ def _why_unusable(armored: bytes) -> str:
     return ""
 
 
-def merged(stored: bytes, uploaded: bytes) -> bytes:
+def merge_certificates(stored: bytes, uploaded: bytes) -> bytes:
     """Returns the union of two exports of one OpenPGP key.
 
     It keeps every revocation, and the replaced self-signatures, which earlier commits need.
@@ -329,7 +329,7 @@ def signer_of(signature: bytes) -> str:
         return ""
 
 
-def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) -> bool:
+def verify_signature(payload: bytes, signature: bytes, certificates: Sequence[bytes]) -> bool:
     """Returns whether `signature` is a valid SSH or OpenPGP signature of `payload` by the key that
     it names. An SSH signature holds its key. An OpenPGP key must be in a certificate that lets it
     sign now.
@@ -347,7 +347,10 @@ def verifies(payload: bytes, signature: bytes, certificates: Sequence[bytes]) ->
 
 
 def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> bool:
-    from quorepo.storage.git.signatures.earlier_signatures import may_sign_now, verifies_earlier
+    from quorepo.storage.git.signatures.earlier_signatures import (
+        may_sign_now,
+        verify_earlier_signature,
+    )
 
     pgp, key_id = _sequoia(), signer_of(signature)
     parsed, cert = pgp.Sig.from_bytes(signature), pgp.Cert.from_bytes(certificate)
@@ -362,7 +365,7 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
     try:
         valid = pgp.verify(payload, lambda _ids: [cert], signature=parsed).valid_sigs
     except RuntimeError:
-        return verifies_earlier(pgp, payload, signature, key_id, cert)
+        return verify_earlier_signature(pgp, payload, signature, key_id, cert)
     # The id is an unsigned hint, and Sequoia also tries other keys.
     return any(one.signing_key.upper().endswith(key_id) for one in valid)
 

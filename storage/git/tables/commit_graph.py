@@ -39,7 +39,12 @@ from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.pack_memory import ID_BYTES
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, PackFile
-from quorepo.storage.packs.read_budget import ObjectTooLarge, give_up, leave_to_worker, spend
+from quorepo.storage.packs.read_budget import (
+    ObjectTooLarge,
+    leave_event_loop,
+    leave_to_worker,
+    spend,
+)
 from quorepo.storage.packs.shared_pack import SharedPack
 from quorepo.storage.workers.excerpts import Excerpt, excerpt, start_of
 
@@ -241,7 +246,7 @@ def are_graphs_nearly_cached(objects: PackSet) -> bool:
 
 
 def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
-    give_up()
+    leave_event_loop()
     for pack in missing:
         if _may_have_file(pack) and (graph := _read(pack)) is not None:
             _keep(pack, graph)
@@ -290,7 +295,7 @@ def _scan(objects: PackSet, pack: PackFile, bytes_max: int) -> CommitGraph:
     if not _is_heavy(pack, graph):
         # Kept at once, so that a read whose budget ends at a later pack has still made progress.
         _scanned[pack.shared] = graph.parsed
-        pack.shared.note_kept(graph.parsed_bytes)
+        pack.shared.account_memory(graph.parsed_bytes)
     return graph
 
 
@@ -331,11 +336,11 @@ def _keep(pack: PackFile, graph: CommitGraph) -> None:
     """Keeps a pack's graph, and counts the memory that `_scan` has not counted."""
     scanned = _scanned.get(pack.shared)
     if not graph.parsed:
-        pack.note_kept(_MAPPED_BYTES if graph.count else 0)
+        pack.account_memory(_MAPPED_BYTES if graph.count else 0)
     elif scanned is None:
-        pack.note_kept(graph.parsed_bytes)
+        pack.account_memory(graph.parsed_bytes)
     elif scanned is not graph.parsed:
-        pack.note_kept(_COPIED_BYTES * graph.count)
+        pack.account_memory(_COPIED_BYTES * graph.count)
     _graphs[pack] = graph
 
 

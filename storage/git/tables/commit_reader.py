@@ -55,7 +55,7 @@ class CommitCache(dict[bytes, Commit]):
 
 
 @dataclass
-class Roots:
+class WalkRoots:
     """The starting objects of a history walk, sorted by type, with tags peeled.
 
     `tags` are the tag objects passed on the way. Each list is free of duplicates.
@@ -103,9 +103,9 @@ class CommitReader:
         """
         return () if oid in grafts else self.get(oid).parents
 
-    def roots(self, oids: Iterable[bytes]) -> Roots:
+    def roots(self, oids: Iterable[bytes]) -> WalkRoots:
         """Groups objects and their tags' targets by type. Raises NotFound for a missing one."""
-        found = Roots()
+        found = WalkRoots()
         lists = {COMMIT: found.commits, TREE: found.trees, BLOB: found.blobs, TAG: found.tags}
         kinds = self._cache.kinds
         seen: set[bytes] = set()
@@ -163,6 +163,6 @@ class CommitReader:
             raise CorruptPack(f"object {oid.hex()} refers to a malformed object id") from None
 
 
-def existing(objects: PackSet, oids: Iterable[bytes]) -> list[bytes]:
+def existing_oids(objects: PackSet, oids: Iterable[bytes]) -> list[bytes]:
     """Returns those of `oids` that the repository holds, in their order, each once."""
     return [oid for oid in dict.fromkeys(oids) if oid in objects]

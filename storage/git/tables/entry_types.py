@@ -27,7 +27,7 @@ def entry_types(objects: PackSet, pack: PackFile) -> bytes:
     if types is None:
         stored = pack.entry_table().types
         types = _types[pack.shared] = _find(objects, pack) if stored is None else bytes(stored)
-        pack.shared.note_kept(len(types))
+        pack.shared.account_memory(len(types))
     return types
 
 

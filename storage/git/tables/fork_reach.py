@@ -42,7 +42,7 @@ class RefValues(Struct):
 
     epoch: Epoch
     oids: list[bytes]
-    walk_s: float = 0.0  # after which `Reached` gives up its walk
+    walk_s: float = 0.0  # after which `ReachabilityCheck` gives up its walk
     verdicts: dict[bytes, bool] = field(default_factory=dict)  # of the objects where it gave up
 
 
@@ -119,7 +119,7 @@ class ReachabilityWalk:
 
     def _mark(self, objects: PackSet, oid: bytes) -> None:
         """Marks what the queued commits reach in the closed pack, if that has the commit `oid`."""
-        read_budget.give_up()
+        read_budget.leave_event_loop()
         # A longer queue takes longer to look up, so that is then done less often.
         queued = len(self._unread) + len(self._commits)
         self._steps_until_marking = max(_STEPS_PER_MARKING, queued, len(objects.packs))
@@ -181,7 +181,7 @@ class ReachabilityWalk:
                     self._trees.appendleft(oid)
 
 
-class Without(PackSet):
+class ReachableOnly(PackSet):
     """A view of a repository's objects that hides those which a given test (`is_reached`) finds
     unreachable.
     """

@@ -34,7 +34,7 @@ from quorepo.storage.git.tables.commit_graph import CommitGraph, commit_graph_of
 from quorepo.storage.git.tables.derived import has_derived, read_verified
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.read_budget import give_up
+from quorepo.storage.packs.read_budget import leave_event_loop
 
 # A smaller pack gets a table only in a larger repository, where a fetch may span many such packs.
 CHANGES_OBJECTS_MIN = 2000
@@ -234,7 +234,7 @@ class PackChanges:
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
-    def last_with(self, hashes: Set[int], low: int, high: int) -> int:
+    def last_rank_changing(self, hashes: Set[int], low: int, high: int) -> int:
         """Returns the highest topological index from `low` to `high` whose commit may change a path
         with one of these hashes, or else `low - 1`. It does not look for ANY_PATH.
         """
@@ -267,7 +267,7 @@ class PackChanges:
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
 
-    def ranks_with(self, value: int) -> Iterator[int]:
+    def ranks_changing(self, value: int) -> Iterator[int]:
         """Yields the topological indexes of the pack's commits that change a path whose hash is
         `value`, which may be ANY_PATH.
         """
@@ -382,13 +382,13 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
     if changes is None and pack.object_count >= min(CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN):
         if not has_derived(pack, CHANGES_KIND):
             return None
-        give_up()
+        leave_event_loop()
         graph = commit_graph_of(objects, pack)
         contents = read_verified(pack, CHANGES_KIND, lambda file: _checked(file, pack, graph))
         if contents is None:
             return None
         changes = _changes[pack] = PackChanges(contents, graph)
-        pack.note_kept(changes.kept_bytes)
+        pack.account_memory(changes.kept_bytes)
     return changes
 
 

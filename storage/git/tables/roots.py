@@ -54,7 +54,7 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
     if roots is not stored and pack.is_sound():
         write_derived(pack, ROOTS_KIND, encode_roots(pack.digest, roots))
     _roots[pack] = roots
-    pack.note_kept(ID_BYTES * (len(roots.commits) + len(roots.tags)))
+    pack.account_memory(ID_BYTES * (len(roots.commits) + len(roots.tags)))
     return roots
 
 

@@ -23,7 +23,7 @@ from quorepo.storage.git.tables.pack_changes import (
 )
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.read_budget import give_up
+from quorepo.storage.packs.read_budget import leave_event_loop
 
 _UNKNOWN = NOTHING - 1
 _RANKS_PER_STEP = 512  # of a budget
@@ -40,7 +40,7 @@ class _Links:
     """
 
     def __init__(self, table: PackChanges) -> None:
-        give_up()
+        leave_event_loop()
         self.dates = array("q", [-1]) * table.commit_count
         self.positions = array("I", [0]) * table.commit_count  # in the commit graph
         deque(map(self.positions.__setitem__, table.ranks, count()), 0)
@@ -54,7 +54,7 @@ class _Links:
             self.trunk[rank] = _ON_TRUNK
             rank = self.parents[rank]
 
-        for rank in table.ranks_with(ANY_PATH):  # never skip these, which include the roots
+        for rank in table.ranks_changing(ANY_PATH):  # never skip these, which include the roots
             self.parents[rank] = NOTHING
             if self.trunk[rank]:
                 self.trunk[rank] = _STOP
@@ -134,7 +134,7 @@ class FirstParents:
         searches = min(len(hashes), 2 * SEARCHED_HASHES_MAX)
         while rank > floor:
             low = max(floor + 1, rank - _RANKS_PER_STEP)
-            changing = self.table.last_with(hashes, low, rank)
+            changing = self.table.last_rank_changing(hashes, low, rank)
             self._history.spend(searches * (rank - changing) / _RANKS_PER_STEP)
 
             meets_passed = passed is not None and passed.find(1, changing + 1, rank + 1) >= 0

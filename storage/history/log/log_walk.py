@@ -95,7 +95,7 @@ def count_commits(history: History, query: LogQuery, at_most: int = 0) -> int:
 
     is_of_one_path = not at_most and query == LogQuery(query.tips, paths=query.paths[:1])
     if is_of_one_path and query.paths and (closed := closed_pack_with(history.objects, ())):
-        changes = closed[1].ranks_with(path_hash(query.paths[0]))
+        changes = closed[1].ranks_changing(path_hash(query.paths[0]))
         history.check_budget(_STEPS_PER_CHANGE for _ in changes)
 
     found = commits_of(history, query)

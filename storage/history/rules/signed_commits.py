@@ -23,7 +23,7 @@ from quorepo.storage.git.signatures.signature_formats import (
     sign,
     signer_of,
     unsupported_form,
-    verifies,
+    verify_signature,
     why_key_is_invalid,
 )
 from quorepo.storage.history.rules.rule_jobs import NewPack, new_commits, open_with_new
@@ -157,7 +157,7 @@ def signature_problem(objects: PackSet, oid: bytes, keyring: Keyring) -> str:
         return "it has no signature"
     if not (key := signer_of(signature)):
         return "its signature is damaged, or neither SSH nor OpenPGP"
-    if key in keyring and verifies(payload, signature, keyring[key]):
+    if key in keyring and verify_signature(payload, signature, keyring[key]):
         if source := _UNVERIFIED.search(payload.partition(b"\n\n")[0]):
             return f"it copies {source[1].decode()}, which had no good signature of a known key"
         return ""

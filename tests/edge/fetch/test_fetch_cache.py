@@ -466,7 +466,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
         return None
 
     monkeypatch.setattr(server.edge.pools.workers, "run", replaced)
-    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.negotiate_at_once", at_once)
+    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch_handler.try_negotiate_inline", at_once)
     target = clone(server.url(path), tmp_path / "clone")
     assert failed
     assert git("rev-parse", "HEAD", cwd=target).stdout.strip() == work.head()

@@ -8,7 +8,7 @@ from typing import Any
 
 from support.grpc_api import Api
 
-from quorepo.storage.git.protocol.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import RefBlock
 from quorepo.storage.history import queries
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, diff_pb2, ref_pb2, repository_pb2
 
@@ -111,8 +111,8 @@ def test_refs_are_encoded_once_for_all_revisions_that_share_them(api, pushed, mo
     assert listed(page_size=700) == names[:-1]
     assert listed(page_size=10_000) == names[:-1]
     create(names[-1:])
-    parsed, rows = [], Block.rows
-    monkeypatch.setattr(Block, "rows", lambda block: parsed.append(block.count) or rows(block))
+    parsed, rows = [], RefBlock.rows
+    monkeypatch.setattr(RefBlock, "rows", lambda block: parsed.append(block.count) or rows(block))
     assert listed(page_size=10_000) == names
     assert sum(parsed) < 1000
     assert listed(page_size=1000, descending=True) == names[::-1]

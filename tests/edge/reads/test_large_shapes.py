@@ -47,7 +47,7 @@ from quorepo.rpc.edge.web import commit_summaries, file_texts, folder_pages
 from quorepo.storage.history import history_source
 from quorepo.storage.history.outbound import pushed_commits
 from quorepo.storage.packs import pack_set, packfile, read_budget
-from quorepo.storage.packs.read_budget import Allowance
+from quorepo.storage.packs.read_budget import BudgetLimits
 from quorepo.types import RefUpdate
 from quorepo.v1 import commit_pb2
 
@@ -163,7 +163,7 @@ KEPT_BY_THE_CLIENT = {
 
 def lower_bounds(patch):
     patch.setattr(read_budget, "OBJECT_BYTES_MAX", LOWERED_BYTES)
-    patch.setattr(read_budget, "SHORT_READ", Allowance(1000, 8 * LOWERED_BYTES, 1000))
+    patch.setattr(read_budget, "SHORT_READ", BudgetLimits(1000, 8 * LOWERED_BYTES, 1000))
     patch.setattr(history_source, "_WIDE_BYTES", LOWERED_BYTES // 4)
 
 

@@ -8,7 +8,7 @@ from support.grpc_api import Api
 from support.maintenance import run_maintenance
 
 from quorepo.cluster.state.lookups import by_key
-from quorepo.storage.git.protocol.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import RefBlock
 from quorepo.v1 import ref_pb2
 
 
@@ -42,7 +42,7 @@ def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
     with monkeypatch.context() as patch:
         patch.setattr(by_key, "_packs_after", packs_in)
         note(by_key, "refs_in")
-        note(Block, "rows")
+        note(RefBlock, "rows")
         note(reads.states, "in_thread")
         for number in range(2):
             work.commit(f"next {number}")

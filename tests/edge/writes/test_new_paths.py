@@ -41,7 +41,7 @@ def test_every_way_to_a_new_path_is_checked(api, client, team, work):
 def test_existing_names_stay_valid(api, client, team, work, monkeypatch):
     repositories, old = client.repositories, f"{team}/x /a "
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(reads, "invisible_part", lambda _: "")
+        earlier_release.setattr(reads, "describe_invisible", lambda _: "")
         created = repositories.create(old)
     work.commit("first")
     work.git("push", url := api.under_test.url(old.replace(" ", "%20")), "main")

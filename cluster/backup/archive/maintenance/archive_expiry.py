@@ -53,7 +53,7 @@ from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.replay import EMPTY, Moment, fetch_base, starts, timeline_at
 from quorepo.cluster.backup.archive.rivals import refuse_rivals
 from quorepo.cluster.state.database import connect_writer
-from quorepo.storage.disk.lfs_files import described
+from quorepo.storage.disk.lfs_files import describe_stored_file
 
 WAIT_MS = 86_400_000  # the default time between marking an object and deleting it
 _RECEIPT_AGE_MS_MAX = 2 * 3_600_000  # an idle cluster writes a receipt every hour
@@ -411,7 +411,9 @@ class _Planner:
         ):
             for digest in {digest for holder, digest in holdings(state) if holder not in purged}:
                 if not all(self._exists(log, source) for source in catalog.sources(digest)):
-                    raise ArchiveDamaged(f"{log.base_name(stamp)} lacks the {described(digest)}")
+                    raise ArchiveDamaged(
+                        f"{log.base_name(stamp)} lacks the {describe_stored_file(digest)}"
+                    )
 
     def _exists(self, log: ArchivedLog, source: Source) -> bool:
         """Whether a pack's segment or one of its copies is complete, and not marked as damaged."""

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.storage.disk import disk_space
-from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, reclaim_space
+from quorepo.storage.disk.disk_space import DiskReserve, reclaim_space, register_spare_space
 from quorepo.storage.errors import StorageFull
 
 RESERVE = 1000
@@ -56,9 +56,9 @@ def test_below_the_reserve_nothing_new_begins_and_what_others_accepted_still_fit
     assert not space.full()
     with pytest.raises(StorageFull):
         space.check_new()
-    space.check_taken_over(400)
+    space.check_replicated_write(400)
     with pytest.raises(StorageFull, match=r"storage\.reserve_bytes / 2"):
-        space.check_taken_over(500)
+        space.check_replicated_write(500)
 
 
 def test_below_half_of_it_nothing_is_taken_over_either() -> None:
@@ -67,7 +67,7 @@ def test_below_half_of_it_nothing_is_taken_over_either() -> None:
     assert space.low()
     assert space.full()
     with pytest.raises(StorageFull):
-        space.check_taken_over(0)
+        space.check_replicated_write(0)
 
 
 def test_it_recovers_by_itself_a_little_above_the_mark() -> None:
@@ -96,7 +96,7 @@ def test_reserve_of_zero_is_none() -> None:
     assert not space.low()
     assert not space.full()
     space.check_new(10**12)
-    space.check_taken_over(10**12)
+    space.check_replicated_write(10**12)
 
 
 def test_inodes_are_space_as_bytes_are():
@@ -109,11 +109,11 @@ def test_inodes_are_space_as_bytes_are():
     assert (space.lack(), space.low(), space.full()) == ("inodes", True, False)
     with pytest.raises(StorageFull, match=r"99, and storage\.reserve_inodes = 100"):
         space.check_new()
-    space.check_taken_over(0)
+    space.check_replicated_write(0)
     disk.inodes, disk.now = 49, 2.0
     assert space.full()
     with pytest.raises(StorageFull, match=r"storage\.reserve_inodes / 2 = 50"):
-        space.check_taken_over(0)
+        space.check_replicated_write(0)
     disk.inodes, disk.now = 110, 3.0
     assert not space.low()
 
@@ -129,7 +129,7 @@ def test_a_file_system_without_a_fixed_number_of_inodes_never_lacks_any():
 
 def test_spare_inodes_are_given_up_for_a_file_that_must_be_made(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_space, "_spares", {})
-    keep_spare(tmp_path)
+    register_spare_space(tmp_path)
     space = DiskReserve(tmp_path, 0, 40)
     assert space.lacks_spare()
     space.renew_spare()
@@ -170,7 +170,7 @@ async def test_spare_space_is_allocated_given_up_and_allocated_again(
     await watch.check()
     assert spare_bytes() == 0, "only a core keeps any"
     assert not reclaim_space(NO_SPACE)
-    keep_spare(tmp_path)
+    register_spare_space(tmp_path)
     await watch.check()
     assert spare_bytes() == 4 * MIB
     assert not reclaim_space(OSError(errno.EIO, "a broken disk")), "that is no matter of room"

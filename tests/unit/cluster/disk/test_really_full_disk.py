@@ -11,7 +11,7 @@ from support.nodes.small_disks import can_mount, namespace
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
-from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, reclaim_space
+from quorepo.storage.disk.disk_space import DiskReserve, reclaim_space, register_spare_space
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 
@@ -66,7 +66,7 @@ def write_repeatedly():
     spare = Path("spare-room")
     with spare.open("wb") as file:  # as 0.11.0 left it
         os.posix_fallocate(file.fileno(), 0, 8 * MIB)
-    keep_spare(Path.cwd())
+    register_spare_space(Path.cwd())
     DiskReserve(Path.cwd(), 32 * MIB).renew_spare()
 
     for number in range(5):

@@ -11,7 +11,7 @@ from quorepo.cluster.disk import boots
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.rpc.edge.reads import saved_totals
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
-from quorepo.storage.disk.schedules import Record, Schedule
+from quorepo.storage.disk.schedules import Schedule, ScheduleState
 from quorepo.storage.errors import FatalError
 from quorepo.storage.git.protocol import peeled_file
 
@@ -56,7 +56,7 @@ def test_a_start_adds_the_checksums_that_an_older_release_has_dropped(tmp_path):
 def test_a_schedule_is_right_or_due(tmp_path):
     right = Schedule(tmp_path, "job", 3600).start()
     for _ in each_flip(tmp_path / "schedules/job.json"):
-        assert Schedule(tmp_path, "job", 3600).record in (right, Record())
+        assert Schedule(tmp_path, "job", 3600).record in (right, ScheduleState())
 
 
 async def test_a_majority_never_seems_to_have_been_seen_later(tmp_path):

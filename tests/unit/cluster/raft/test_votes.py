@@ -21,7 +21,7 @@ from quorepo.cluster.raft import durable
 from quorepo.cluster.raft.durable import REPLACE_EDGES
 from quorepo.cluster.raft.votes import REPLACE, VoteFile
 from quorepo.storage.disk import disk_space
-from quorepo.storage.disk.disk_space import keep_spare
+from quorepo.storage.disk.disk_space import register_spare_space
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
 
@@ -149,7 +149,7 @@ def test_a_failed_store_leaves_the_old_or_the_new_vote(tmp_path: Path, edge: str
 def spare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Spare room on a disk that has no other."""
     monkeypatch.setattr(disk_space, "_spares", {})
-    keep_spare(tmp_path)
+    register_spare_space(tmp_path)
     path = tmp_path / "spare-room"
     path.write_bytes(bytes(1_000_000))
     return path

@@ -301,7 +301,7 @@ async def test_a_repository_whose_lease_never_lapses_counts_as_used(replica, mon
     monkeypatch.setattr(cached_disk, "time", type("Clock", (), {"monotonic": lambda: now}))
     await replica.load("busy")
     await replica.load("busy")  # the second request of one clone
-    mark = replica.disk.use_mark("busy")
+    mark = replica.disk.last_use_path("busy")
     assert mark.stat().st_mtime < time.time() - 3600
     for _ in range(6):
         now += cached_disk.LEASE_S - 1

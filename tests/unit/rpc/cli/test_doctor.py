@@ -34,7 +34,7 @@ from quorepo.rpc.cli.doctor import network_checks as network
 from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.node import requirements
-from quorepo.storage.disk.disk_error import note_of, write_note
+from quorepo.storage.disk.disk_error import format_disk_error, record_disk_error
 from quorepo.v1 import cluster_pb2
 
 
@@ -69,7 +69,7 @@ def said(findings: Findings, number: int) -> str:
 def test_a_noted_disk_error_is_an_error(demo: DemoLayout) -> None:
     config = load_config(demo.nodes[0].config)
     config.node.data_dir.mkdir(mode=0o700, exist_ok=True)
-    write_note(config.node.data_dir, note_of("cannot sync the journal"))
+    record_disk_error(config.node.data_dir, format_disk_error("cannot sync the journal"))
     (finding,) = disk.check_data_directory(Machine(config, demo.nodes[0].config, None))
     assert finding.severity == "error"
     assert finding.what.endswith("cannot sync the journal")

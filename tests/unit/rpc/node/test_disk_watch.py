@@ -20,7 +20,7 @@ from quorepo.cluster.raft.recovery import damaged
 from quorepo.cluster.state.database import fatal_from_sqlite
 from quorepo.rpc.node.disk_watch import DiskWatch, is_disk_error
 from quorepo.rpc.node.supervisor import ChildSpec, Supervisor
-from quorepo.storage.disk.disk_error import FILE_NAME, read_note
+from quorepo.storage.disk.disk_error import FILE_NAME, read_disk_error
 from quorepo.storage.errors import FatalError
 from quorepo.storage.processes.process import cause_of
 
@@ -95,9 +95,9 @@ def test_a_journal_keeps_the_cause_of_its_end(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("content", [b"", b"\0\0\xff"])
 def test_a_torn_note_counts(tmp_path: Path, content: bytes) -> None:
-    assert read_note(tmp_path / "new disk") is None
+    assert read_disk_error(tmp_path / "new disk") is None
     (tmp_path / FILE_NAME).write_bytes(content)
-    assert read_note(tmp_path) == "at an unknown time: the note is damaged"
+    assert read_disk_error(tmp_path) == "at an unknown time: the note is damaged"
 
 
 FAILS_AS_IT_STOPS = """
@@ -119,4 +119,4 @@ async def test_an_error_during_a_stop_is_noted_and_ends_all_work(tmp_path: Path)
     with contextlib.closing(DiskWatch(tmp_path, "127.0.0.1:0", None)) as watch:
         async with asyncio.timeout(10):
             assert await Supervisor([edge], watch=watch).run() == os.EX_IOERR
-    assert (read_note(tmp_path) or "").endswith("the last sync")
+    assert (read_disk_error(tmp_path) or "").endswith("the last sync")

@@ -11,7 +11,7 @@ import pytest
 
 from quorepo.storage.disk import unsynced_packs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository
-from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_packs
+from quorepo.storage.disk.unsynced_packs import precreate_temporary_file, store_pack, sync_packs
 from quorepo.storage.objectformat import ObjectFormat
 
 REPOSITORY = "a" * 32
@@ -36,7 +36,7 @@ def test_spare_files_are_used_up_and_one_that_was_swept_is_replaced(
     layout: GroupLayout, swept: tuple[int, ...]
 ) -> None:
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
-    spares = [spare_file(layout), spare_file(layout)]
+    spares = [precreate_temporary_file(layout), precreate_temporary_file(layout)]
     inodes = [os.stat(path).st_ino for path in reversed(spares)]
     for position in swept:
         os.unlink(spares[position])
@@ -51,7 +51,7 @@ def test_spare_files_are_used_up_and_one_that_was_swept_is_replaced(
 def test_a_pack_is_never_silently_left_out(layout: GroupLayout) -> None:
     """A missing repository looks like a spare file that was swept."""
     with pytest.raises(FileNotFoundError):
-        store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX, [spare_file(layout)])
+        store_pack(layout, REPOSITORY, DIGEST, PACK, INDEX, [precreate_temporary_file(layout)])
     assert not list(layout.quarantine.iterdir())
 
 

@@ -20,13 +20,13 @@ from support.repositories.thresholds import TINY, set_thresholds
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate, ObjectInfos
-from quorepo.storage.git.builder.small_fetch import open_graph, small_pack
+from quorepo.storage.git.builder.small_fetch import small_pack, try_load_graphs
 from quorepo.storage.git.protocol.fetch_request import INFINITE_DEPTH, FetchRequest
 from quorepo.storage.git.protocol.filters import parse_filter
 from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import BLOB, TREE, PackFile
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.workers.jobs import JobContext
 
 STORAGES = (
@@ -198,7 +198,7 @@ class Git:
         end = len(answer) - object_format.hash_bytes  # git appends the thin bases here
         assert answer == seal(answer[:end], object_format), "bytes follow the pack"
         pack = PackFile(file, file.with_suffix(".idx"), b"", object_format)
-        sent = {oid: offset for oid, offset in pack.iter_places() if offset < end}
+        sent = {oid: offset for oid, offset in pack.iter_oid_offsets() if offset < end}
         assert len(sent) == int.from_bytes(answer[8:12], "big"), "an object is sent twice"
         check_bases(answer, object_format, sent, ofs_delta=request.ofs_delta)
         return set(sent)
@@ -225,7 +225,7 @@ class Trial:
         self.context = JobContext(store.description())
         self.packs = store.packs
         self.out = folder / "answer"
-        assert open_graph(self.packs)
+        assert try_load_graphs(self.packs)
 
     def run(self, refs):
         """Tries all kinds of clients while only `refs` are visible."""
@@ -357,7 +357,10 @@ class Trial:
         if found.common and not (request.filter or request.deepens or request.client_shallow):
             budget = ReadBudget(10_000, 1 << 30)
             with contextlib.suppress(TooMuchWork):
-                yield at_once(lambda: small_pack(self.packs, request, found, tags), budget), False
+                yield (
+                    run_with_budget(lambda: small_pack(self.packs, request, found, tags), budget),
+                    False,
+                )
 
     def build(self, job):
         self.out.unlink(missing_ok=True)

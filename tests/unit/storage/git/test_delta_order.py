@@ -19,7 +19,7 @@ from quorepo.storage.disk.layout import ROOTS_KIND, derived_path
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.builder.base_bundle import base_bundle
 from quorepo.storage.git.builder.pack_builder import build_pack
-from quorepo.storage.git.builder.pack_output import PackForm
+from quorepo.storage.git.builder.pack_output import PackOptions
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.objects.deltas import make_delta
@@ -48,7 +48,7 @@ def received(result, out, object_format=SHA1, *, ofs_delta=True):
     file.with_suffix(".idx").unlink(missing_ok=True)
     hashed = f"--object-format={object_format.value}"
     git_bytes("-c", "core.fsync=none", "index-pack", hashed, str(file), cwd=out.parent)
-    offsets = dict(PackFile(file, file.with_suffix(".idx"), b"", object_format).iter_places())
+    offsets = dict(PackFile(file, file.with_suffix(".idx"), b"", object_format).iter_oid_offsets())
     check_bases(pack, object_format, offsets, ofs_delta=ofs_delta)
     return set(offsets)
 
@@ -89,7 +89,7 @@ def test_any_selection_of_any_packs_has_its_bases_first(tmp_path, monkeypatch, s
             part.mark([number for number in range(len(part.marks)) if chance.random() < share])
             part.age = chance.randrange(3)
         wanted = {oid for part in parts for oid in part.pack.oids_numbered(part.numbers())}
-        form = PackForm(ofs_delta=chance.random() < 0.8, by_reference=chance.random() < 0.5)
+        form = PackOptions(ofs_delta=chance.random() < 0.8, by_reference=chance.random() < 0.5)
 
         with out.open("wb") as file:
             result = write_pack(file, Selection(store.packs, parts), form)
@@ -111,7 +111,7 @@ def test_large_base_that_moves_forward_is_still_sent_from_its_stored_pack(tmp_pa
 
     out = tmp_path / "out"
     with out.open("wb") as file:
-        result = write_pack(file, Selection(store.packs, [part]), PackForm(by_reference=True))
+        result = write_pack(file, Selection(store.packs, [part]), PackOptions(by_reference=True))
     assert received(result, out) == {object_id(BLOB, old), object_id(BLOB, new)}
     assert out.stat().st_size < 10_000
 

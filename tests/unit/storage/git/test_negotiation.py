@@ -7,7 +7,7 @@ import pytest
 from support.repositories.small_histories import SmallHistory
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.builder.negotiation import negotiate, negotiate_at_once
+from quorepo.storage.git.builder.negotiation import negotiate, try_negotiate_inline
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.tables import commit_graph
 from quorepo.storage.git.tables.commit_reader import CommitReader
@@ -109,7 +109,7 @@ def test_clones_and_finished_negotiations_get_the_same_answer_at_once(repo):
         fetch(repo, wants=(repo.main[2], repo.main[7], repo.side)),
         fetch(repo, repo.main[5], *unknown(1), done=True),
     ):
-        assert negotiate_at_once(repo.packs, request, repo.tips) == answer(repo, request)
+        assert try_negotiate_inline(repo.packs, request, repo.tips) == answer(repo, request)
 
 
 def test_more_rounds_and_other_boundaries_are_left_to_a_worker(repo):
@@ -121,27 +121,27 @@ def test_more_rounds_and_other_boundaries_are_left_to_a_worker(repo):
         fetch(repo, depth=1, deepen_relative=True),
         fetch(repo, depth=1, deepen_not=(b"side",)),
     ):
-        assert negotiate_at_once(repo.packs, request, repo.tips) is None, request
+        assert try_negotiate_inline(repo.packs, request, repo.tips) is None, request
 
 
 def test_a_hidden_want_or_a_missing_tip_is_never_granted(repo):
     [missing] = unknown(1)
     for want, tips in ((repo.hidden, repo.tips), (missing, [*repo.tips, missing])):
         request = fetch(repo, wants=(repo.main[9], want))
-        assert negotiate_at_once(repo.packs, request, tips) is None
+        assert try_negotiate_inline(repo.packs, request, tips) is None
         with pytest.raises(NotFound):
             negotiate(CommitReader(repo.packs), request, tips)
 
 
 def test_very_many_haves_are_left_to_a_worker(repo):
     request = fetch(repo, *unknown(20_000), done=True)
-    assert negotiate_at_once(repo.packs, request, repo.tips) is None
+    assert try_negotiate_inline(repo.packs, request, repo.tips) is None
 
 
 def test_among_many_tips_only_a_tip_is_granted_at_once(repo):
     tips = repo.tips * 34
-    assert negotiate_at_once(repo.packs, fetch(repo), tips) == Negotiation()
-    assert negotiate_at_once(repo.packs, fetch(repo, wants=(repo.main[8],)), tips) is None
+    assert try_negotiate_inline(repo.packs, fetch(repo), tips) == Negotiation()
+    assert try_negotiate_inline(repo.packs, fetch(repo, wants=(repo.main[8],)), tips) is None
 
 
 def test_a_walk_in_a_large_pack_without_a_graph_is_left_to_a_worker(tmp_path, monkeypatch):
@@ -149,4 +149,4 @@ def test_a_walk_in_a_large_pack_without_a_graph_is_left_to_a_worker(tmp_path, mo
     tip = history.commit({}, want := history.commit({}))
     packs = history.packs
     monkeypatch.setattr(commit_graph, "GRAPH_OBJECTS_MIN", 1)
-    assert negotiate_at_once(packs, FetchRequest(2, (want,)), [tip]) is None
+    assert try_negotiate_inline(packs, FetchRequest(2, (want,)), [tip]) is None

@@ -19,7 +19,7 @@ from support.git_http import StoredRepository
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.git.builder.negotiation import negotiate
 from quorepo.storage.git.builder.pack_builder import build_pack
-from quorepo.storage.git.builder.pack_output import PackForm
+from quorepo.storage.git.builder.pack_output import PackOptions
 from quorepo.storage.git.builder.pack_writer import write_pack
 from quorepo.storage.git.builder.selection import PackPart, Selection
 from quorepo.storage.git.objects.pack_entries import encode_distance, encode_header
@@ -74,7 +74,7 @@ def test_deltas_of_each_other_in_two_packs_are_no_trap(tmp_path: Path, ofs_delta
         selection, out = Selection(PackSet(pair, SHA1), parts), tmp_path / "out.pack"
         selection.add(oids)
         with out.open("wb") as file:
-            result = write_pack(file, selection, PackForm(ofs_delta=ofs_delta))
+            result = write_pack(file, selection, PackOptions(ofs_delta=ofs_delta))
         assert (result.pack_bytes, result.reused) == (out.stat().st_size, 2)
         git("index-pack", "-o", str(out.with_suffix(".idx")), str(out), cwd=tmp_path)
         assert set(PackFile(out, out.with_suffix(".idx"), b"", SHA1).iter_oids()) == set(oids)
@@ -158,7 +158,7 @@ def test_whole_packs_are_copied_verbatim(history: Path, tmp_path: Path) -> None:
 
 def test_nothing_to_send_is_an_empty_pack(stored: StoredRepository) -> None:
     file = io.BytesIO()
-    result = write_pack(file, Selection(stored.objects()), PackForm(is_thin=True))
+    result = write_pack(file, Selection(stored.objects()), PackOptions(is_thin=True))
     assert (result.objects, result.pack_bytes) == (0, len(file.getvalue()))
     assert file.getvalue()[:12] == b"PACK\0\0\0\2\0\0\0\0"
 

@@ -18,7 +18,7 @@ from quorepo.storage.git.protocol.advertise import (
 )
 from quorepo.storage.git.protocol.fetch_request import LsRefsRequest
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
-from quorepo.storage.git.protocol.ref_table import Block, RefMap, RefRow, RefTable
+from quorepo.storage.git.protocol.ref_table import RefBlock, RefMap, RefRow, RefTable
 from quorepo.storage.git.protocol.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
 from quorepo.storage.git.protocol.upload_pack import ls_refs
 from quorepo.storage.objectformat import ObjectFormat
@@ -144,17 +144,17 @@ def test_only_what_is_found_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     refs: list[RefRow] = [(b"refs/tags/v%05d" % n, b"%020d" % n, None) for n in range(5000)]
     table = RefTable.of(refs, ObjectFormat.SHA1)
     parsed: list[RefRow] = []
-    parse = Block.rows
+    parse = RefBlock.rows
 
-    def rows(block: Block) -> list[RefRow]:
+    def rows(block: RefBlock) -> list[RefRow]:
         parsed.extend(found := parse(block))
         return found
 
-    monkeypatch.setattr(Block, "rows", rows)
+    monkeypatch.setattr(RefBlock, "rows", rows)
     for name, *_ in refs[::50]:
         assert not list(table.names(name + b"/"))
         assert table.position(name + b"x") == table.position(name) + 1
-    assert not table.lines(ref_table.Form.PEELED, [name + b"/" for name, *_ in refs[::50]])
+    assert not table.lines(ref_table.ListingFormat.PEELED, [name + b"/" for name, *_ in refs[::50]])
     assert not parsed
     found = [table.find(name) for name, *_ in refs[::50]]
     assert found == parsed == refs[::50]

@@ -91,14 +91,17 @@ class History:
 
     def compare(self, events):
         certificate = self.exports[events[0]]
-        union = pysequoia.Cert.from_bytes(certificate)  # gpg also gets what `merged` drops
+        # gpg also gets what `merge_certificates` drops.
+        union = pysequoia.Cert.from_bytes(certificate)
         for name in events[1:]:
-            certificate = signature_formats.merged(certificate, self.exports[name])
+            certificate = signature_formats.merge_certificates(certificate, self.exports[name])
             union = union.merge(pysequoia.Cert.from_bytes(self.exports[name]))
         wrong, verdicts = [], []
         for form, signature in self.forms():
             armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
-            verdicts.append(is_good := signature_formats.verifies(b"x", armored, [certificate]))
+            verdicts.append(
+                is_good := signature_formats.verify_signature(b"x", armored, [certificate])
+            )
             if is_good and not self.good_for_gpg(bytes(union), signature):
                 wrong.append((events, "laxer", form))
             if not is_good and form[2] and HARMLESS.issuperset(events):
@@ -138,33 +141,36 @@ def test_a_binding_that_the_key_did_not_sign_extends_nothing(history):
     forged = history.exports["subkey expired"] + bytes(binding)[:-8] + bytes(8)
     signature = history.signatures[history.ids[1], 200]
     armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
-    assert not signature_formats.verifies(
-        b"x", armored, [signature_formats.merged(history.new, forged)]
+    assert not signature_formats.verify_signature(
+        b"x", armored, [signature_formats.merge_certificates(history.new, forged)]
     )
 
 
 def test_a_deleted_user_id_does_not_keep_an_extended_key_expired(history):
     old, new = history.exports["expired as primary"], history.exports["replaced"]
     assert "expired" in signature_formats.validity_of(old)[1]
-    extended = signature_formats.merged(old, new)
+    extended = signature_formats.merge_certificates(old, new)
     assert signature_formats.validity_of(extended) == signature_formats.validity_of(new)
-    assert signature_formats.merged(extended, old) == extended
+    assert signature_formats.merge_certificates(extended, old) == extended
     for signature in history.signatures.values():
         armored = pysequoia.armor(signature, pysequoia.ArmorKind.Signature).encode()
-        assert signature_formats.verifies(b"x", armored, [extended])
+        assert signature_formats.verify_signature(b"x", armored, [extended])
     assert history.compare(("expired as primary", "replaced")) == []
     # Only the key itself can extend it.
     binding = list(PacketPile.from_bytes(new))[2].body
     forged = new.replace(binding, binding[:-8] + bytes(8))
-    stored = signature_formats.merged(old, history.exports["renamed early"])
-    assert "expired" in signature_formats.validity_of(signature_formats.merged(stored, forged))[1]
+    stored = signature_formats.merge_certificates(old, history.exports["renamed early"])
+    assert (
+        "expired"
+        in signature_formats.validity_of(signature_formats.merge_certificates(stored, forged))[1]
+    )
 
 
 @pytest.mark.parametrize("suite", ["Cv25519", "Cv448", "P384"])
 def test_keys_that_sequoia_generates_sign(suite):
     key = pysequoia.Tsk.generate("ada", cipher_suite=getattr(pysequoia.CipherSuite, suite))
     signature = signature_formats.sign(str(key).encode(), b"x")
-    assert signature_formats.verifies(b"x", signature, [bytes(key.extract_certificate())])
+    assert signature_formats.verify_signature(b"x", signature, [bytes(key.extract_certificate())])
 
 
 @pytest.mark.parametrize("header", [b"\xc8\xff", b"\xa2", b"\xa3"], ids=["new", "old", "open"])
@@ -197,4 +203,4 @@ def test_a_key_with_a_signature_of_an_unknown_type_still_signs():
     content = signature_formats.read_certificate(armored.encode()).content
     assert signature_formats.validity_of(content) == signature_formats.validity_of(certificate)
     signature = signature_formats.sign(str(key).encode(), b"x")
-    assert signature_formats.verifies(b"x", signature, [content])
+    assert signature_formats.verify_signature(b"x", signature, [content])

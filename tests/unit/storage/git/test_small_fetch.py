@@ -8,10 +8,10 @@ import pytest
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git.builder.small_fetch import open_graph, small_pack
+from quorepo.storage.git.builder.small_fetch import small_pack, try_load_graphs
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 
 
 def packed(
@@ -21,7 +21,7 @@ def packed(
         version=2, wants=(bytes.fromhex(want),), done=True, ofs_delta=True, thin_pack=thin
     )
     common = Negotiation(common=(bytes.fromhex(have),))
-    return at_once(lambda: small_pack(objects, request, common, []), budget)
+    return run_with_budget(lambda: small_pack(objects, request, common, []), budget)
 
 
 @pytest.mark.parametrize("thin", [False, True])
@@ -29,7 +29,7 @@ def test_a_client_that_has_the_parent_gets_what_it_lacks(
     history: Path, tmp_path: Path, thin: bool
 ) -> None:
     objects = StoredRepository(history, tmp_path / "data").objects()
-    assert open_graph(objects)
+    assert try_load_graphs(objects)
     lines = git("rev-list", "--parents", "--all", cwd=history).stdout.splitlines()
     for number, line in enumerate(lines):
         commit, *parents = line.split()
@@ -53,8 +53,8 @@ def test_what_is_not_small_or_not_open_is_left_to_a_worker(history: Path, tmp_pa
     with pytest.raises(TooMuchWork):
         packed(objects, newest, before, ReadBudget(*ample))
     sizes = [pack.path.stat().st_size for pack in objects.packs]
-    assert not open_graph(objects, [size + (1 << 20) for size in sizes])
-    assert open_graph(objects)
+    assert not try_load_graphs(objects, [size + (1 << 20) for size in sizes])
+    assert try_load_graphs(objects)
     assert packed(objects, newest, before, ReadBudget(*ample))
     for have, budget in ((before, (5, 1 << 30)), (before, (100_000, 100)), (oldest, ample)):
         with pytest.raises(TooMuchWork):

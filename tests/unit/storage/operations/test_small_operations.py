@@ -17,7 +17,7 @@ from quorepo.storage.operations import operation_jobs as jobs
 from quorepo.storage.packs.open_packs import open_packs
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 PERSON = b"A <a@example.com> 1700000000 +0000"
@@ -49,7 +49,7 @@ def test_both_ways_lead_to_the_same_pack(tmp_path: Path, object_format: str, kin
     job = jobs.RunOperation(spec, ref, store.layout.new_upload(), tmp_path / "merge")
     done = run_job(job, store.description())
     open_packs(store.packs)
-    made = at_once(
+    made = run_with_budget(
         lambda: jobs.run_small_operation(store.packs, ref, spec, limits, FsckPolicy()), ReadBudget()
     )
     assert made == done
@@ -70,7 +70,7 @@ def test_what_is_made_is_checked_and_bounded(tmp_path: Path) -> None:
     with pytest.raises(TooMuchWork):
         jobs.run_small_operation(packs, MAIN, good, small, FsckPolicy())
     with pytest.raises(TooMuchWork):
-        at_once(
+        run_with_budget(
             lambda: jobs.run_small_operation(packs, MAIN, good, limits, FsckPolicy()),
             ReadBudget(1, 1 << 20),
         )
@@ -89,7 +89,7 @@ def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
 
     def make(*actions: jobs.FileAction) -> None:
         spec = replace(commit(history, b"abc", *actions), base=made.oid)
-        at_once(
+        run_with_budget(
             lambda: jobs.run_small_operation(packs, MAIN, spec, limits, FsckPolicy()), ReadBudget()
         )
 

@@ -12,7 +12,7 @@ from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
 from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import COMMIT, TREE
-from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ThreadBudget, TooMuchWork, run_with_budget
 
 EMPTY_TREE = object_id(TREE, b"")
 
@@ -54,7 +54,7 @@ def traced_bytes(function):
 def with_long_budget(function):
     budget = ThreadBudget()
     budget.extend()
-    return at_once(function, budget)
+    return run_with_budget(function, budget)
 
 
 @pytest.mark.parametrize(

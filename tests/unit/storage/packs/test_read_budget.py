@@ -16,10 +16,10 @@ from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.packs.read_budget import (
     ReadBudget,
     TooMuchWork,
-    at_once,
     charge,
-    give_up,
-    is_limited,
+    is_on_event_loop,
+    leave_event_loop,
+    run_with_budget,
 )
 
 SMALL = b"small" * 200
@@ -45,32 +45,35 @@ def oid_of(content: bytes) -> bytes:
 
 def test_only_the_thread_that_asked_is_limited() -> None:
     def elsewhere() -> None:
-        seen.append(is_limited())
+        seen.append(is_on_event_loop())
         charge(1 << 40)
-        give_up()
+        leave_event_loop()
 
     def work() -> None:
-        assert is_limited()
+        assert is_on_event_loop()
         thread = threading.Thread(target=elsewhere)
         thread.start()
         thread.join()
 
     seen: list[bool] = []
-    at_once(work, ReadBudget(1, 1))
+    run_with_budget(work, ReadBudget(1, 1))
     assert seen == [False]
-    assert not is_limited()
+    assert not is_on_event_loop()
     elsewhere()
 
 
 def test_what_has_to_be_opened_first_is_left_to_a_thread(objects: PackSet) -> None:
     with pytest.raises(TooMuchWork):
-        at_once(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20))
+        run_with_budget(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20))
     with pytest.raises(TooMuchWork):
-        at_once(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
+        run_with_budget(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
     objects.get(oid_of(SMALL))
     commit_graphs(objects)
-    assert at_once(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20)) == (BLOB, SMALL)
-    at_once(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
+    assert run_with_budget(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20)) == (
+        BLOB,
+        SMALL,
+    )
+    run_with_budget(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
 
 
 def test_large_objects_and_many_objects_are_left_to_a_thread(objects: PackSet) -> None:
@@ -78,16 +81,16 @@ def test_large_objects_and_many_objects_are_left_to_a_thread(objects: PackSet) -
     objects.get(oid_of(SMALL))
     for name in (large, grown):
         with pytest.raises(TooMuchWork):
-            at_once(functools.partial(objects.get, name), ReadBudget(10, 99_999))
-    assert at_once(lambda: objects.get(large), ReadBudget(10, 300_000))[1] == LARGE
+            run_with_budget(functools.partial(objects.get, name), ReadBudget(10, 99_999))
+    assert run_with_budget(lambda: objects.get(large), ReadBudget(10, 300_000))[1] == LARGE
     assert objects.get(grown)[1] == GROWN
     with pytest.raises(TooMuchWork):  # also when they are at hand: whoever gets them reads them
-        at_once(lambda: objects.get(large), ReadBudget(10, 99_999))
+        run_with_budget(lambda: objects.get(large), ReadBudget(10, 99_999))
 
     def many() -> None:
         for _ in range(4):
             objects.get(oid_of(SMALL))
 
-    at_once(many, ReadBudget(4, 10_000))
+    run_with_budget(many, ReadBudget(4, 10_000))
     with pytest.raises(TooMuchWork):
-        at_once(many, ReadBudget(3, 10_000))
+        run_with_budget(many, ReadBudget(3, 10_000))

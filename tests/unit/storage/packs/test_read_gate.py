@@ -15,7 +15,12 @@ from quorepo.storage.packs import read_budget
 from quorepo.storage.packs.fast_zlib import zlib
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, inflate_in_pieces
-from quorepo.storage.packs.read_budget import ObjectTooLarge, ThreadBudget, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import (
+    ObjectTooLarge,
+    ThreadBudget,
+    TooMuchWork,
+    run_with_budget,
+)
 from quorepo.storage.workers.excerpts import NeedsExcerpt, cache_excerpt, start_of, whole
 from quorepo.storage.workers.jobs import RESULT_BYTES_MAX, JobContext
 
@@ -44,7 +49,7 @@ def with_workers(packs, read):
     budget = ThreadBudget()
     while True:
         try:
-            return at_once(read, budget), len(budget.excerpts)
+            return run_with_budget(read, budget), len(budget.excerpts)
         except NeedsExcerpt as need:
             cache_excerpt(budget, need.job, need.job.run(JobContext(need.repository)))
 

@@ -15,7 +15,7 @@ from quorepo.storage.disk.layout import CHANGES_KIND, COMMITS_KIND, ENTRIES_KIND
 from quorepo.storage.disk.mapped_files import discard_derived
 from quorepo.storage.disk.unreadable_packs import expire_open_files, take_unreadable
 from quorepo.storage.errors import AbsentPack, NotFound
-from quorepo.storage.git.builder.small_fetch import open_graph
+from quorepo.storage.git.builder.small_fetch import try_load_graphs
 from quorepo.storage.git.tables import commit_graph, entry_types, pack_changes
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.derived import has_derived, write_derived
@@ -24,7 +24,7 @@ from quorepo.storage.packs import packfile
 from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs.read_budget import ReadBudget, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, run_with_budget
 
 FIRST_BLOB = object_id(BLOB, b"0")
 FIRST_ENTRY = 12
@@ -96,14 +96,14 @@ def derive(objects):
 
 
 def test_a_new_fork_opens_and_parses_nothing_again(source):
-    assert open_graph(source.packs)
+    assert try_load_graphs(source.packs)
     blob = source.packs.get(FIRST_BLOB)[1]
     tip = CommitReader(source.packs).get(source.commits[-1])
     objects = fork_of(source, "fork").packs
 
     assert open_newest(objects, [1 << 30] * len(objects.packs))
     with mock.patch.object(packfile, "inflate", side_effect=AssertionError):
-        assert at_once(lambda: objects.get(FIRST_BLOB), ReadBudget()) == (BLOB, blob)
+        assert run_with_budget(lambda: objects.get(FIRST_BLOB), ReadBudget()) == (BLOB, blob)
     assert CommitReader(objects).get(source.commits[-1]) is tip
 
 
@@ -203,7 +203,7 @@ def test_forks_share_derived_files_until_one_is_found_damaged(source, with_deriv
 def test_a_fork_that_is_older_than_the_derived_files_gets_its_own(source, with_derived_files):
     fork = fork_of(source, "fork")
     derive(source.description().open(PackCache()))
-    assert open_graph(source.packs)
+    assert try_load_graphs(source.packs)
 
     derive(fork.packs)
 
@@ -214,7 +214,7 @@ def test_a_fork_that_is_older_than_the_derived_files_gets_its_own(source, with_d
 def test_a_pack_stays_open_until_its_last_link_is_removed(source):
     fork, unread = fork_of(source, "fork"), fork_of(source, "unread")
     shared = weakref.ref(unread.packs.packs[0].shared)
-    assert open_graph(source.packs)
+    assert try_load_graphs(source.packs)
 
     shutil.rmtree(source.path)
     source.cache.drop_deleted_packs()

@@ -10,7 +10,7 @@ from support.repositories.packing import tree
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.git.objects.deltas import make_delta
 from quorepo.storage.git.objects.tree_deltas import (
-    Origin,
+    StoredTree,
     TreeEnds,
     replaced_entries,
     replaced_ranges,
@@ -45,7 +45,7 @@ class Checked:
             FsckPolicy(), ObjectFormat.SHA1, lambda oid, kind: self.referred.add((oid, kind))
         )
 
-    def verdict(self, content: bytes, origin: Origin | None) -> str | None:
+    def verdict(self, content: bytes, origin: StoredTree | None) -> str | None:
         try:
             self.fsck.tree(b"\7" * 20, content, origin)
         except CorruptPack as error:
@@ -59,7 +59,7 @@ def test_versions_are_checked_as_if_each_came_whole(versions) -> None:
     by_delta, whole = Checked(), Checked()
     chosen = {b"Makefile": ("100644", OIDS[0]), b"lib": ("40000", OIDS[1])}
     before = in_order(chosen)
-    by_delta.verdict(before, Origin(0, None, b""))
+    by_delta.verdict(before, StoredTree(0, None, b""))
     whole.verdict(before, None)
     for number, change in enumerate(versions, 1):
         if isinstance(change, dict):
@@ -73,7 +73,7 @@ def test_versions_are_checked_as_if_each_came_whole(versions) -> None:
             place, removed, inserted = change
             start = int(place * len(before))
             content = before[:start] + inserted + before[start + removed :]
-        origin = Origin(number, number - 1, make_delta(before, content))
+        origin = StoredTree(number, number - 1, make_delta(before, content))
         assert by_delta.verdict(content, origin) == whole.verdict(content, None)
         assert by_delta.referred == whole.referred
         assert by_delta.fsck.gitmodules == whole.fsck.gitmodules
@@ -85,9 +85,9 @@ def test_only_the_entry_that_a_delta_replaces_is_looked_at() -> None:
     old = tree(("100644", b"a", OIDS[0]), ("100644", b"b", OIDS[0]), ("40000", b"c", OIDS[0]))
     new = tree(("100644", b"a", OIDS[0]), ("100644", b"b", OIDS[1]), ("40000", b"c", OIDS[0]))
     right.keep(0, [29, 58, len(old)])
-    origin = Origin(1, 0, make_delta(old, new))
+    origin = StoredTree(1, 0, make_delta(old, new))
     assert replaced_entries(origin, new, right, 20) == [tree(("100644", b"b", OIDS[1]))]
-    again = Origin(2, 1, make_delta(new, old))
+    again = StoredTree(2, 1, make_delta(new, old))
     assert replaced_entries(again, old, right, 20) == [tree(("100644", b"b", OIDS[0]))]
 
 
@@ -114,7 +114,11 @@ def test_large_folders_with_new_and_moved_entries_are_checked_as_if_they_came_wh
         by_delta, whole = Checked(), Checked()
         listed = sorted(map(entry, chance.sample(names, 50)), key=key)
         before = tree(*listed)
-        assert by_delta.verdict(before, Origin(0, None, b"")) is whole.verdict(before, None) is None
+        assert (
+            by_delta.verdict(before, StoredTree(0, None, b""))
+            is whole.verdict(before, None)
+            is None
+        )
         parse = by_delta.fsck._canonical_entries
         by_delta.fsck._canonical_entries = lambda c, parse=parse: parsed.append(c) or parse(c)
         for number in range(1, 6):
@@ -133,7 +137,7 @@ def test_large_folders_with_new_and_moved_entries_are_checked_as_if_they_came_wh
                 content = content[:cut] + content[cut + chance.randrange(1, 40) :]
             delta = make_delta(before, content)
             verdict = whole.verdict(content, None)
-            assert by_delta.verdict(content, Origin(number, number - 1, delta)) == verdict
+            assert by_delta.verdict(content, StoredTree(number, number - 1, delta)) == verdict
             if verdict is not None:
                 refusals.add(verdict)
                 break

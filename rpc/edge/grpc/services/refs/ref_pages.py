@@ -14,7 +14,7 @@ from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.git.protocol.ref_table import Block
+from quorepo.storage.git.protocol.ref_table import RefBlock
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.v1 import ref_pb2
@@ -28,7 +28,7 @@ _CHANGES_MAX = 10_000  # the most ref changes that a page reads
 _Row = tuple[bytes, bytes, bytes | None]
 
 # Revisions share the blocks in which nothing changed, and so their encodings.
-_encoded_blocks: WeakKeyDictionary[Block, bytes] = WeakKeyDictionary()
+_encoded_blocks: WeakKeyDictionary[RefBlock, bytes] = WeakKeyDictionary()
 
 
 class Page(NamedTuple):
@@ -95,7 +95,7 @@ def page_by_name(
     return Page(response, response.refs[-1].name if len(table) > size else b"")
 
 
-def _encoded_refs(block: Block) -> bytes:
+def _encoded_refs(block: RefBlock) -> bytes:
     encoded = _encoded_blocks.get(block)
     if encoded is None:
         encoded = _encoded_blocks[block] = refs_message(block.rows()).SerializeToString()
