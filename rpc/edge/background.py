@@ -77,7 +77,7 @@ class BackgroundJob:
     step: Callable[[], Awaitable[object]]
     interval_s: float | Callable[[], float]  # from the end of a step to the next step
     _: dataclasses.KW_ONLY
-    starts_at_once: bool = False  # else after one interval
+    starts_immediately: bool = False  # else after one interval
     leader_of: int | None = None  # only the leader of this group takes the step
     schedule: Schedule | None = None  # then `interval_s` only says how often to ask it
     expected: tuple[type[Exception], ...] = ()  # they cause a backoff, but are no failures
@@ -226,7 +226,7 @@ class JobRunner:
 
     async def _repeat(self, job: BackgroundJob) -> None:
         try:
-            if not job.starts_at_once:
+            if not job.starts_immediately:
                 await asyncio.sleep(job.next_interval_s())
             while job in self._tasks:
                 seen = None if self.changes is None else self.changes.number

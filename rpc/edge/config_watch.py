@@ -71,7 +71,9 @@ class ConfigWatch:
 
     def job(self) -> BackgroundJob:
         """Returns the job that checks the configuration file for changes."""
-        return BackgroundJob("configuration", self.check.run, CHECK_INTERVAL_S, starts_at_once=True)
+        return BackgroundJob(
+            "configuration", self.check.run, CHECK_INTERVAL_S, starts_immediately=True
+        )
 
     def refresh(self) -> None:
         """Checks the file once, and reloads it if it has changed. Blocks."""

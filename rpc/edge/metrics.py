@@ -23,7 +23,7 @@ _LATENCY_BUCKETS = (
 )
 
 
-class Figure(NamedTuple):
+class MetricSample(NamedTuple):
     """One sample of a Prometheus metric, as a front process reports it to the edge."""
 
     family: str
@@ -33,24 +33,24 @@ class Figure(NamedTuple):
     value: float
 
 
-def summed(figures: Iterable[Figure]) -> list[Figure]:
+def summed(figures: Iterable[MetricSample]) -> list[MetricSample]:
     """Adds up the samples that belong to the same time series."""
-    sums: dict[Figure, float] = {}
+    sums: dict[MetricSample, float] = {}
     for figure in figures:
         series = figure._replace(value=0.0)
         sums[series] = sums.get(series, 0.0) + figure.value
     return [series._replace(value=value) for series, value in sums.items()]
 
 
-def _figures(metric: Metric) -> Iterator[Figure]:
+def _figures(metric: Metric) -> Iterator[MetricSample]:
     for name, labels, value, *_ in metric.samples:
-        yield Figure(metric.name, name, tuple(labels.items()), metric.type == "gauge", value)
+        yield MetricSample(metric.name, name, tuple(labels.items()), metric.type == "gauge", value)
 
 
 class _WithFronts(Collector):
     """The edge's metrics, with the fronts' figures added."""
 
-    def __init__(self, own: Collector, figures: Sequence[Figure]) -> None:
+    def __init__(self, own: Collector, figures: Sequence[MetricSample]) -> None:
         self._own, self._figures = own, summed(figures)
 
     def collect(self) -> Iterator[Metric]:
@@ -549,7 +549,7 @@ class EdgeMetrics:
     def _histogram(self, name: str, meaning: str, *labels: str) -> Histogram:
         return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
-    def figures(self) -> list[Figure]:
+    def figures(self) -> list[MetricSample]:
         """Returns the samples that a front process contributes to the node's metrics. Other gauges
         describe the edge.
         """
@@ -561,7 +561,7 @@ class EdgeMetrics:
             if not figure.name.endswith("_created")
         ]
 
-    def text(self, of_fronts: Sequence[Figure] = ()) -> bytes:
+    def text(self, of_fronts: Sequence[MetricSample] = ()) -> bytes:
         """Returns the metrics of the edge and its fronts in Prometheus' text format."""
         return generate_latest(_WithFronts(self.registry, of_fronts))
 

@@ -34,7 +34,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     from quorepo.rpc.edge.fronts.servers import FrontServers
     from quorepo.rpc.edge.health.loop_lag import watch_loop_lag
     from quorepo.rpc.edge.http.http_server import start_server
-    from quorepo.rpc.edge.request.failures import exit_at_once
+    from quorepo.rpc.edge.request.failures import exit_immediately
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.edge.wiring.base import wire_base
     from quorepo.rpc.edge.wiring.front import CACHE_FRACTION, wire_front
@@ -42,7 +42,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
 
     def fail(error: FatalError) -> None:
         report_io_error(error)
-        exit_at_once(error)
+        exit_immediately(error)
 
     if (joined := await join_edge(runtime_dir := arguments.runtime_dir)) is None:
         return EXIT_OK

@@ -22,7 +22,7 @@ from quorepo.rpc.edge import background
 from quorepo.rpc.edge.access import users_file
 from quorepo.rpc.edge.access.tls import ListenerCertificate
 from quorepo.rpc.edge.audit.audit_entries import Entry
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.config_watch import ConfigWatch
 from quorepo.rpc.edge.core_client.rejections import NotDue
@@ -228,7 +228,7 @@ def failing(node):
 def test_a_job_that_hangs_is_named_until_it_goes_on(node, fatal, caplog):
     released = asyncio.Event()
     job = BackgroundJob(
-        "stuck", released.wait, 3600, starts_at_once=True, is_vital=True, hangs_after_s=0.01
+        "stuck", released.wait, 3600, starts_immediately=True, is_vital=True, hangs_after_s=0.01
     )
     with node.running(job):
         assert eventually(lambda: failing(node)) == failing(node) == ["stuck"]
@@ -240,7 +240,7 @@ def test_a_job_that_hangs_is_named_until_it_goes_on(node, fatal, caplog):
 
 def test_an_audit_that_cannot_write_is_named_and_ends_no_process(node, fatal, tmp_path):
     (folder := tmp_path / "audit").touch()
-    trail = Trail(folder, 2**20, node.edge.replica.disk, node.edge.base.clock.now_ms)
+    trail = AuditTrail(folder, 2**20, node.edge.replica.disk, node.edge.base.clock.now_ms)
     trail.reads.count(Entry(action="fetch"))
     with node.running(dataclasses.replace(trail.job(), interval_s=0.01)):
         assert eventually(lambda: failing(node)) == ["audit"]

@@ -131,7 +131,7 @@ class BareEdge:
         digest = token_digest(TOKEN_PREFIX + name)
         self.change_access(add_user={"token": {"user": name, "kind": "token", "digest": digest}})
 
-        identity = self.edge.access.logins.again(Identity(name, proof=Proof("token", digest)))
+        identity = self.edge.access.logins.revalidate(Identity(name, proof=Proof("token", digest)))
         if role:
             self.grant(identity.user, role, place)
         return identity

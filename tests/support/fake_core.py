@@ -18,7 +18,7 @@ from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.core_client.client import LfsRequest, Position
-from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_answer_to, check_result
+from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result, check_result_for
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout
@@ -160,7 +160,7 @@ class FakeCore:
         if is_transaction and self.answers_lost:
             self.answers_lost -= 1
             raise OutcomeUnknown("the outcome is not known: leader-changed")
-        return check_answer_to(command, result)
+        return check_result_for(command, result)
 
     def apply(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
         result = self._apply(group, "command", command.SerializeToString(deterministic=True))

@@ -7,7 +7,7 @@ import random
 
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook, WebhookState
 from quorepo.rpc.edge.callbacks.callback_sender import NotDelivered
-from quorepo.rpc.edge.events.event_cursors import Cursor, Mark
+from quorepo.rpc.edge.events.event_cursors import Cursor, LogPosition
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.webhooks.deliverer import _TIMEOUT_S
 from quorepo.rpc.edge.webhooks.lease import LeaderLease
@@ -17,7 +17,7 @@ from quorepo.rpc.edge.webhooks.records import Webhook
 from quorepo.rpc.edge.webhooks.slots import DeliverySlots
 from quorepo.v1.event_pb2 import Event
 
-START = Cursor(Mark())
+START = Cursor(LogPosition())
 BUILD_S = 0.001
 OWNER = b'["admin", null, 0]'
 

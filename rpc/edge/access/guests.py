@@ -19,9 +19,9 @@ from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_v
 
 from quorepo.rpc.edge.access.former_paths import served_at
 from quorepo.rpc.edge.access.grants import is_public, may
-from quorepo.rpc.edge.access.mirror_records import is_below_seal
+from quorepo.rpc.edge.access.mirror_records import forge_authenticates
 from quorepo.rpc.edge.access.signed_tokens import AccessClaims
-from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
+from quorepo.rpc.edge.callbacks.callback_sender import CallbackResponse, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.callers import node_context
@@ -55,7 +55,7 @@ class NoLoginCallback(Unauthenticated):
     """Raised when a credential is unknown, and no login callback covers the requested path."""
 
 
-class _Login(Answer, AccessClaims):
+class _Login(CallbackResponse, AccessClaims):
     """A login callback's response: whether the caller is accepted, its name and its rights."""
 
     # A misspelt restriction must not open more.
@@ -134,7 +134,7 @@ class Guests:
         callbacks are asked only if the former path has none, as after the move of its folder.
         """
         callbacks = self._covering(path)
-        if credential.key is None and is_below_seal(self.directory, path):
+        if credential.key is None and forge_authenticates(self.directory, path):
             callbacks = []  # as at that path itself
         elif at_former_path:
             callbacks = [each for each in callbacks if each in at_former_path]

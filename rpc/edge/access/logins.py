@@ -27,9 +27,9 @@ from quorepo.rpc.edge.access.guests import Credential, NoLoginCallback
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
 from quorepo.rpc.edge.access.mirror_records import (
     NOT_FOLLOWED,
+    any_forge_decides,
     folder_of,
-    has_seals,
-    is_below_seal,
+    forge_authenticates,
     nearest_folder,
 )
 from quorepo.rpc.edge.access.refused_logins import (
@@ -40,9 +40,9 @@ from quorepo.rpc.edge.access.refused_logins import (
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     AccessClaims,
-    Issued,
-    Job,
-    Minted,
+    IssuedClaims,
+    JobClaims,
+    MintedClaims,
     RefusedToken,
     UnknownKey,
     cached_by_token,
@@ -160,7 +160,7 @@ class Logins:
                 raise
             path = repository if isinstance(repository, str) else await repository()
             token, *login = _tokens(authorization)
-            if not path.strip("/") or is_below_seal(self._directory, path_of(path)):
+            if not path.strip("/") or forge_authenticates(self._directory, path_of(path)):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
         return await self._identify_guest(credential, path_of(path))
@@ -218,13 +218,13 @@ class Logins:
             yield
         except Unauthenticated:
             directory = self._directory
-            if not (header and has_seals(directory)) or self._is_ours(*_tokens(header)):
+            if not (header and any_forge_decides(directory)) or self._is_ours(*_tokens(header)):
                 raise
             try:
                 path, cause = path_of(asked), ""
             except InvalidArgument as error:
                 path, cause = _ODD_REST.sub("", asked[:255]), error.message
-            if not is_below_seal(directory, path):
+            if not forge_authenticates(directory, path):
                 raise
             folder = folder_of(directory, path)
             if is_push:
@@ -263,7 +263,7 @@ class Logins:
         if identity is None or identity.role == "admin":
             return identity
         try:
-            self._has_seals = has_seals(self._directory)
+            self._has_seals = any_forge_decides(self._directory)
         except DamagedState:
             self._has_seals = True  # so each repository is looked up
         except Unavailable:
@@ -302,31 +302,31 @@ class Logins:
             return False
         return not directory.rows(access.owner_of, proof.value)
 
-    def again(self, identity: Identity, overtime_ms: int = 0) -> Identity:
+    def revalidate(self, identity: Identity, overtime_ms: int = 0) -> Identity:
         """Revalidates a caller against this node's state. An expiry counts `overtime_ms` later."""
         if identity.proof is None:
             return identity if identity.revalidator is None else identity.revalidator.now()
         in_file = self._in_file(identity.proof)
         return in_file or self._replicated(identity.proof, overtime_ms)
 
-    def as_maker(self, identity: Identity) -> Minted:
+    def inherited_claims(self, identity: Identity) -> MintedClaims:
         """Returns the JWT claims that a new token inherits from the caller who mints it."""
         proof = identity.proof
         if proof is None:
             raise PermissionDenied(f"{identity.user!r} is not a cluster user and cannot mint")
-        maker: str | Issued = identity.account
+        maker: str | IssuedClaims = identity.account
         maker_id = proof.value[:ID_BYTES].hex()
         if proof.kind == "signed":
             if issuer_of(proof.value) == OWN_ISSUER:
                 return self._minted_claims(proof.value)
             claims, key = check_issued(proof.value, self._issuer(issuer_of(proof.value)))
-            if isinstance(claims, Job):
+            if isinstance(claims, JobClaims):
                 raise PermissionDenied(
                     "a token that gets its rights from bindings cannot mint",
                     next_step="use that token itself, or mint as a user of the cluster",
                 )
             maker, maker_id = claims, _key_id(key)
-        return Minted(
+        return MintedClaims(
             iss=OWN_ISSUER, sub=identity.user, exp=0, reach=(), maker=maker, maker_id=maker_id
         )
 
@@ -444,7 +444,9 @@ class Logins:
         record = next(iter(self._directory.rows(access.issuer, iss)), b"")
         return b"" if access_pb2.Issuer.FromString(record).url else record
 
-    def _issued(self, proof: Proof, claims: Issued | Job, key_id: str) -> _Authenticated:
+    def _issued(
+        self, proof: Proof, claims: IssuedClaims | JobClaims, key_id: str
+    ) -> _Authenticated:
         issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
         actor = f"{issuer.name}:{claims.sub}"
         # In an incident, people paste the name that the audit shows.
@@ -475,15 +477,17 @@ class Logins:
         begins_s = max(claims.nbf, claims.iat, claims.exp - issuer.life_max_s)
         return _Authenticated(identity, int(begins_s * 1000) - _GRACE_MS)
 
-    def _is_revoked(self, claims: Issued | Job, issuer: str, sub: str) -> bool:
+    def _is_revoked(self, claims: IssuedClaims | JobClaims, issuer: str, sub: str) -> bool:
         rows = self._directory.rows
         ahead = rows(access.revocations_before_rewind, issuer, sub)
         ahead = [time_ms for time_ms in ahead if time_ms < claims.exp * 1000 + _GRACE_MS]
         revoked = rows(access.revocations, issuer, sub) + ahead
         return any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
 
-    def _limits(self, issuer: access_pb2.Issuer, claims: Issued | Job) -> tuple[Limit, ...]:
-        if isinstance(claims, Job):
+    def _limits(
+        self, issuer: access_pb2.Issuer, claims: IssuedClaims | JobClaims
+    ) -> tuple[Limit, ...]:
+        if isinstance(claims, JobClaims):
             return (bound_limit(self._directory, issuer.name, dict(claims)),)
         if not (claims.repositories or claims.repository_ids):
             raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
@@ -492,7 +496,7 @@ class Logins:
         )
         return most.limit(), claims.limit()
 
-    def _minted_claims(self, token: bytes) -> Minted:
+    def _minted_claims(self, token: bytes) -> MintedClaims:
         return check_minted(token, tuple(self._directory.rows(access.signing_key)))
 
     def _minted(self, proof: Proof, file_users: FileUsers) -> _Authenticated:
@@ -511,7 +515,7 @@ class Logins:
             )
         made_with = Proof("token", bytes.fromhex(claims.maker_id))
         try:
-            if isinstance(claims.maker, Issued):
+            if isinstance(claims.maker, IssuedClaims):
                 maker = self._issued(proof, claims.maker, claims.maker_id).identity
             else:
                 in_file = file_users.with_token(claims.maker, made_with.value)
@@ -534,7 +538,7 @@ class Logins:
         return _Authenticated(identity, begins_ms, created_ms=issued_ms)
 
 
-def _refuse_other_clients(claims: Issued | Job, client_id: str) -> None:
+def _refuse_other_clients(claims: IssuedClaims | JobClaims, client_id: str) -> None:
     """Raises Unauthenticated for a token that the provider gave to another application.
 
     Providers put our client id into `aud` of such tokens too (OpenID Connect Core, 3.1.3.7).

@@ -141,7 +141,7 @@ def nearest_folder(directory: Directory, path: str) -> MirrorRecord | None:
     return decoded(max(rows, key=lambda row: len(row.scope)).record) if rows else None
 
 
-def has_seals(directory: Directory) -> bool:
+def any_forge_decides(directory: Directory) -> bool:
     """Returns whether a forge, instead of the cluster's grants, decides who may read any folder or
     repository.
     """
@@ -167,7 +167,7 @@ def _is_sealed(directory: Directory, resource: Resource) -> bool:
     return is_followed and folder is not None and folder.forge_decides
 
 
-def is_below_seal(directory: Directory, path: str) -> bool:
+def forge_authenticates(directory: Directory, path: str) -> bool:
     """Returns whether a forge authenticates the clients at a normalized path."""
     rows = directory.rows(policies_on, MIRROR, directory.resource(path).scopes)
     return any(decoded(row.record).is_sealed for row in rows)

@@ -61,9 +61,9 @@ def may_overlap(one: str, other: str) -> bool:
     """Returns whether a ref might match both patterns of a token. Only False is certain."""
     for literal, pattern in ((one, other), (other, one)):
         if is_literal(literal):
-            name = starts_of(literal, with_tags=False)[0]
+            name = prefixes_of(literal, with_tags=False)[0]
             return bool(compile_patterns(pattern, with_tags=False).match(name))
-    shorter, longer = sorted(starts_of(each, with_tags=False)[0] for each in (one, other))
+    shorter, longer = sorted(prefixes_of(each, with_tags=False)[0] for each in (one, other))
     return longer.startswith(shorter)
 
 
@@ -75,7 +75,7 @@ def meant_by(pattern: str) -> list[str]:
 
 def is_all_hidden(pattern: str, hidden: tuple[bytes, ...]) -> bool:
     """Returns whether a token's pattern matches only refs of `git.hidden_refs`."""
-    start = starts_of(pattern, with_tags=False)[0]
+    start = prefixes_of(pattern, with_tags=False)[0]
     return is_hidden(start if is_literal(pattern) else start + b"*", hidden)
 
 
@@ -90,7 +90,7 @@ def is_literal(pattern: str) -> bool:
     return not _WILDCARD.search(pattern.encode())
 
 
-def starts_of(pattern: str, *, with_tags: bool = True) -> list[bytes]:
+def prefixes_of(pattern: str, *, with_tags: bool = True) -> list[bytes]:
     """Returns prefixes such that every full ref name that the pattern matches has one of them."""
     return [_WILDCARD.split(glob.encode())[0] for glob in globs_of(pattern, with_tags)]
 

@@ -16,7 +16,7 @@ from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, prefixes_of
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with, has_trait
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
@@ -97,19 +97,19 @@ class RefRule:
     @property
     def starts(self) -> list[bytes]:
         """The ref name prefixes that cover the pattern: every matching ref begins with one."""
-        return starts_of(self.pattern) if self.pattern else [b""]
+        return prefixes_of(self.pattern) if self.pattern else [b""]
 
     @property
     def literal_names(self) -> list[bytes]:
         """The refs that the rule names, if its pattern has no wildcard."""
-        return starts_of(self.pattern) if self.pattern and is_literal(self.pattern) else []
+        return prefixes_of(self.pattern) if self.pattern and is_literal(self.pattern) else []
 
     @property
     def is_for_history(self) -> bool:
         """Whether the pattern can match a branch or a tag."""
         return bool(self.pattern) and any(
             start.startswith(kind) or kind.startswith(start)
-            for start in starts_of(self.pattern)
+            for start in prefixes_of(self.pattern)
             for kind in (b"refs/heads/", b"refs/tags/")
         )
 

@@ -32,7 +32,7 @@ from quorepo.storage.names import last_argument
 
 _COMPARED_MAX = 100  # grants that only a warning needs, so that a fork's cost is bounded
 _NAMED_MAX = 20
-_WRITTEN_AT_ONCE = 50
+_WRITE_BATCH = 50
 
 
 @dataclasses.dataclass
@@ -161,8 +161,8 @@ class Restrictions:
                 return  # the path is taken, or this is a retry and a grant may have been lifted
         rows, indexes = sorted(transfer.kept.items()), [0]
         try:
-            for start in range(0, len(rows), _WRITTEN_AT_ONCE):
-                batch = rows[start : start + _WRITTEN_AT_ONCE]
+            for start in range(0, len(rows), _WRITE_BATCH):
+                batch = rows[start : start + _WRITE_BATCH]
                 indexes += await asyncio.gather(*(grant(*row) for row in batch))
             # The repository is in another Raft group, which a node may apply first.
             await self.access_changes.nodes_behind(max(indexes))

@@ -225,7 +225,7 @@ class Retries:
             raise RequestExpired("the time of the request's first attempt is no longer known")
         return found
 
-    async def leave_receipt(self, origin: Origin, path: str) -> None:
+    async def record_completion(self, origin: Origin, path: str) -> None:
         """Records in the Raft log that a request has finished, so that a retry can find out."""
         try:
             view = await self.reads.open(path, consistency="local")
@@ -236,7 +236,7 @@ class Retries:
         except QuorepoError as error:  # the work is done, and a retry finds none left
             log.info("could not store a request's receipt", extra=fields(error=str(error)))
 
-    async def may_have_answer(self, origin: Origin, repository_id: str) -> bool:
+    async def may_see_result(self, origin: Origin, repository_id: str) -> bool:
         """Returns whether the caller may see a request's stored result: it may read the repository,
         or made the request.
         """
@@ -247,7 +247,7 @@ class Retries:
         await self.reads.states.confirm()
         return origin.actor in [one.actor for one in await self._results_in(origin, repository_id)]
 
-    async def check_answer(self, origin: Origin, repository_id: str) -> None:
+    async def check_stored_result(self, origin: Origin, repository_id: str) -> None:
         """Raises unless the caller may see the stored result for its request id in a repository. It
         may be called after a write.
 
@@ -259,7 +259,7 @@ class Retries:
             refusals = [refusal for one in found if (refusal := _refusal(one, origin))]
             if found and len(refusals) == len(found):
                 raise refusals[0]
-            if not await self.may_have_answer(origin, repository_id):
+            if not await self.may_see_result(origin, repository_id):
                 raise foreign_request()
         except Unavailable as error:  # as it is, this would say that nothing happened
             raise _no_result(error.message) from error

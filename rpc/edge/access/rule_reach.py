@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns, starts_of
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, prefixes_of
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Resource
 
@@ -55,7 +55,7 @@ def _pages(storage: StateReader, repository_id: str, pattern: str) -> Iterator[l
     if pattern == "HEAD":  # it is no row of the refs
         yield [b"HEAD"]
         return
-    for start in starts_of(pattern):
+    for start in prefixes_of(pattern):
         after = b""
         while True:
             names = [row.name for row in storage.refs(repository_id, start, after, _PAGE_SIZE)]

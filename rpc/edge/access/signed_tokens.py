@@ -99,7 +99,7 @@ class AccessClaims(BaseModel):
         )
 
 
-class Standard(BaseModel):
+class StandardClaims(BaseModel):
     """The standard JWT claims, which every issuer's token has."""
 
     model_config = ConfigDict(frozen=True)
@@ -112,11 +112,11 @@ class Standard(BaseModel):
     nbf: _Time = 0
 
 
-class Issued(Standard, AccessClaims):
+class IssuedClaims(StandardClaims, AccessClaims):
     """The claims of an external issuer's token that lists its own permissions."""
 
 
-class Job(Standard):
+class JobClaims(StandardClaims):
     """The claims of a CI job's OpenID Connect token.
 
     The claims grant nothing by themselves. The issuer's bindings map them to permissions.
@@ -175,7 +175,7 @@ class MintedAccessClaims(AccessClaims):
         )
 
 
-class Minted(BaseModel):
+class MintedClaims(BaseModel):
     """The claims of a token that the cluster signed."""
 
     model_config = ConfigDict(frozen=True)
@@ -185,7 +185,7 @@ class Minted(BaseModel):
     exp: int
     reach: tuple[MintedAccessClaims, ...]  # of this token, and of its minted ancestors
     # The first maker: a user and the id of a token, or an issuer's token and the id of its key.
-    maker: str | Issued
+    maker: str | IssuedClaims
     maker_id: str
     iat: int = 0  # 0: minted by 0.8.0 or earlier
     rewinds: int = 0  # how often log time had been set back by then
@@ -223,7 +223,7 @@ def issuer_of(token: bytes) -> str:
 
 
 @cached_by_token(_VERIFIED_MAX)
-def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
+def check_issued(token: bytes, record: bytes) -> tuple[IssuedClaims | JobClaims, str]:
     """Verifies a token against an issuer's stored keys; returns its claims and the key that
     matched.
 
@@ -235,7 +235,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
             f"token algorithm {str(named)[:32]!a} is not one of {', '.join(_ISSUED_ALGORITHMS)}"
         )
     issuer = access_pb2.Issuer.FromString(record)
-    kind: type[Issued | Job] = Job if issuer.url else Issued
+    kind: type[IssuedClaims | JobClaims] = JobClaims if issuer.url else IssuedClaims
     for pem in issuer.public_keys:
         # The key decides the algorithm, never the token.
         key, algorithms = public_key(pem)
@@ -250,10 +250,10 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued | Job, str]:
 
 
 @functools.lru_cache(maxsize=_VERIFIED_MAX)
-def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
+def check_minted(token: bytes, keys: Sequence[bytes]) -> MintedClaims:
     """Verifies a token that this cluster signed, and returns its claims. Raises Unauthenticated."""
     for key in (*keys, *(derived_key(key, _WITH_REFS) for key in keys)):
-        if (claims := _verified(token, _own_key(key), Minted)) is not None:
+        if (claims := _verified(token, _own_key(key), MintedClaims)) is not None:
             # A stolen key must not make an admin's token, or match a maker by an empty id.
             if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
                 break
@@ -261,7 +261,7 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
     raise Unauthenticated("this token is from another cluster, or the signing key was replaced")
 
 
-def sign(claims: Minted, key: bytes) -> str:
+def sign(claims: MintedClaims, key: bytes) -> str:
     """Returns the token with these claims."""
     return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), _own_key(key))
 

@@ -220,7 +220,7 @@ class ListenerCertificate:
     def job(self) -> BackgroundJob:
         """Returns the job that reloads changed files, renews in time, and warns before expiry."""
         return BackgroundJob(
-            f"{self.name} certificate", self.check.run, CHECK_INTERVAL_S, starts_at_once=True
+            f"{self.name} certificate", self.check.run, CHECK_INTERVAL_S, starts_immediately=True
         )
 
     def refresh(self) -> None:

@@ -110,7 +110,7 @@ class UsersFile:
     def job(self) -> BackgroundJob:
         """Returns the job that reloads the users file when it changes."""
         return BackgroundJob(
-            "file of users", self.refresh, _INTERVAL_S, starts_at_once=True, hangs_after_s=30
+            "file of users", self.refresh, _INTERVAL_S, starts_immediately=True, hangs_after_s=30
         )
 
     async def refresh(self) -> None:

@@ -13,10 +13,10 @@ from quorepo.cluster.state.machine.schema.access import TOKEN_ID_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.damage import after_proposal
-from quorepo.rpc.edge.request.phases import Ended
+from quorepo.rpc.edge.request.phases import RequestSummary
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import Identity, Resource, normalize_scope
@@ -124,7 +124,9 @@ class AuditedRequest(RequestContext):
             what = (change.path, request_text(change.request_id), outcome, change.reason)
         path, *rest = what
         path = path.strip("/").removesuffix(".git")  # a change may have it as the client spelled it
-        ended = Ended(self.action, self.identity.user, self.via, self.client, _text(path), *rest)
+        ended = RequestSummary(
+            self.action, self.identity.user, self.via, self.client, _text(path), *rest
+        )
         self._auditor.timings.report(ended, self.phases, change)
 
     def _as_of(self) -> str:
@@ -231,7 +233,7 @@ class Auditor:
     directory: Directory
     guard: Guard
     timings: Timings
-    trail: Trail
+    trail: AuditTrail
 
     def request_context(
         self, identity: Identity, action: str, via: str, client: str, change: Change | None

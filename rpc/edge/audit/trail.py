@@ -24,14 +24,14 @@ from quorepo.storage.processes.tasks import shielded
 log = logging.getLogger(__name__)
 
 _WRITE_INTERVAL_S = 5.0
-_ENTRIES_MAX = 50_000  # of one tally in one batch
+_ENTRIES_MAX = 50_000  # of one counter in one batch
 _LEFT_OUT = "left out"
 _FULL = "the disk is full"
 
 _Batch = dict[Entry, list[int]]  # the time of the first request, and the count
 
 
-class Tally:
+class AuditCounter:
     """Counts one class of audited requests, such as reads, until the next write to disk.
 
     Each class has its own buffer and files, so a flood in one class cannot displace the records of
@@ -89,7 +89,7 @@ class Tally:
         self._batch = {gap: [times[0], sum(counts)], **self._batch}
 
 
-class Trail:
+class AuditTrail:
     """This node's audit trail, which writes reads and refusals to files in batches.
 
     Lives in the edge's event loop.
@@ -98,16 +98,16 @@ class Trail:
     def __init__(
         self, folder: Path, bytes_max: int, disk: DiskReserve, clock_ms: Callable[[], int]
     ) -> None:
-        self.tallies: dict[str, Tally] = {}
+        self.counters: dict[str, AuditCounter] = {}
 
-        def tally(name: str, kind: Kind, eighths: int, each_max: int) -> Tally:
+        def counter(name: str, kind: Kind, eighths: int, each_max: int) -> AuditCounter:
             files = FileSet(folder, name, bytes_max * eighths // 8)
-            return self.tallies.setdefault(name, Tally(kind, files, each_max, clock_ms))
+            return self.counters.setdefault(name, AuditCounter(kind, files, each_max, clock_ms))
 
-        self.refusals = tally("refusals", "refusal", 2, 200)
-        self.logins = tally("logins", "refusal", 1, 200)
-        self.reads = tally("reads", "read", 4, 20_000)
-        self.public_reads = tally("public-reads", "read", 1, 2000)
+        self.refusals = counter("refusals", "refusal", 2, 200)
+        self.logins = counter("logins", "refusal", 1, 200)
+        self.reads = counter("reads", "read", 4, 20_000)
+        self.public_reads = counter("public-reads", "read", 1, 2000)
         self.problem = "" if bytes_max else "audit.bytes_max is 0"
         self._is_on = bytes_max > 0
         self._disk = disk
@@ -115,11 +115,11 @@ class Trail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Passes each audit record to `forward`, with the name of its `Tally`, instead of counting
-        it here; fronts do this because only the edge writes the audit files.
+        """Passes each audit record to `forward`, with the name of its `AuditCounter`, instead of
+        counting it here; fronts do this because only the edge writes the audit files.
         """
-        for name, tally in self.tallies.items():
-            tally.forward = functools.partial(forward, name)
+        for name, counter in self.counters.items():
+            counter.forward = functools.partial(forward, name)
 
     def job(self) -> BackgroundJob:
         """Returns the job that writes pending audit records to disk, also when it stops."""
@@ -142,11 +142,11 @@ class Trail:
             if self.collect is not None:
                 await self.collect()
             problems = []
-            for tally in self.tallies.values():
-                if (batch := tally.take()) and self._is_on:
-                    problems.append(await asyncio.to_thread(self._append, tally.files, batch))
+            for counter in self.counters.values():
+                if (batch := counter.take()) and self._is_on:
+                    problems.append(await asyncio.to_thread(self._append, counter.files, batch))
                     if problems[-1]:
-                        tally.lost(batch)
+                        counter.lost(batch)
             problem = max(problems, default=self.problem)
             if problem and problem != self.problem:
                 log.warning("cannot write the audit trail", extra=fields(why=problem))

@@ -68,7 +68,7 @@ def _plain(text: str | None) -> str:
     )
 
 
-class Answer(BaseModel):
+class CallbackResponse(BaseModel):
     """A callback's JSON response: allow or deny, with an optional message.
 
     Pydantic's validators receive the `Callback` as their validation context.
@@ -139,7 +139,7 @@ class Sender:
         """Shuts down the HTTP client's thread pool, without waiting for it."""
         self._threads.close(wait=False)
 
-    async def ask[AnswerT: Answer](
+    async def ask[AnswerT: CallbackResponse](
         self,
         callback: Callback,
         kind: Literal["push", "login", "rename"],
@@ -227,7 +227,7 @@ class Sender:
             async with asyncio.timeout(timeout_s):
                 return await self._request(urlsplit(url), {}, None, timeout_s, bytes_max)
         except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
-            raise Unavailable(_reason(error, timeout_s, Answer)) from None
+            raise Unavailable(_reason(error, timeout_s, CallbackResponse)) from None
 
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, timeout_s: float
@@ -238,7 +238,7 @@ class Sender:
                 await self._request(urlsplit(url), headers, body, timeout_s, 0)
         except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
             wait_s = error.wait_s if isinstance(error, _Unusable) else 0.0
-            raise NotDelivered(_reason(error, timeout_s, Answer), wait_s) from None
+            raise NotDelivered(_reason(error, timeout_s, CallbackResponse), wait_s) from None
 
     async def _post(self, callback: Callback, body: bytes) -> bytes:
         signature = hmac.new(callback.secret.encode(), body, "sha256").hexdigest()
@@ -275,7 +275,9 @@ class Sender:
             try:
                 return await attempt(target, timeout)
             except _NOT_CONNECTED as error:  # whose own words may have the proxy's password
-                log_fields = fields(address=target, error=_reason(error, timeout_s, Answer))
+                log_fields = fields(
+                    address=target, error=_reason(error, timeout_s, CallbackResponse)
+                )
                 log.debug("could not connect to an address; trying the next", extra=log_fields)
         return await attempt(*last)
 
@@ -403,7 +405,7 @@ def _target(url: SplitResult, address: str) -> URL:
     )
 
 
-def _reason(error: Exception, timeout_s: float, expected: type[Answer]) -> str:
+def _reason(error: Exception, timeout_s: float, expected: type[CallbackResponse]) -> str:
     """Returns why a request failed, for users. It never quotes the body of the answer."""
     if isinstance(error, _Unusable):
         return str(error)

@@ -15,8 +15,8 @@ from typing import Literal
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.callbacks.callback_sender import (
-    Answer,
     CallbackFailed,
+    CallbackResponse,
     CallbackStopped,
     Sender,
 )
@@ -101,13 +101,15 @@ class Callbacks:
         request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
         payload = {**payload, "user": origin.actor, "request_id": request_id}
         try:
-            answer = await self._sender.ask(callback, kind, repository, payload, Answer)
+            answer = await self._sender.ask(callback, kind, repository, payload, CallbackResponse)
         except CallbackFailed as error:
             if not callback.fail_open:
                 if isinstance(error, CallbackStopped):  # a no, because a retry would not help
                     return f"declined, because {error.message}: {error.next_step}"
                 raise
-            answer = Answer(allow=True, message=f"warning: {error.message}; continuing without it")
+            answer = CallbackResponse(
+                allow=True, message=f"warning: {error.message}; continuing without it"
+            )
         message, ctx = answer.message or "", origin.ctx
         if message and ctx is not None and message not in ctx.messages:
             ctx.messages += (message,)

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.core_client.batches import ProposalBatches
 from quorepo.rpc.edge.core_client.rejections import (
     MembersTooOld,
     NeededAgain,
-    check_answer_to,
+    check_result_for,
 )
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import current_change
@@ -246,7 +246,7 @@ class CoreClient:
 
             if response is not None:
                 if response.outcome == core_pb2.OUTCOME_APPLIED:
-                    return check_answer_to(command, response.result)
+                    return check_result_for(command, response.result)
                 if response.outcome != core_pb2.OUTCOME_NOT_APPLIED:
                     certainty.note_unknown(response.reason or "the core does not know")
                 elif certainty.is_certain():

@@ -146,7 +146,7 @@ def reuse_refusal(kept: log_pb2.Result, actor: str, request_digest: bytes) -> Re
     return reused_request() if is_other_request(kept.asker.request_digest, request_digest) else None
 
 
-def check_answer_to(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2.Result:
+def check_result_for(command: log_pb2.Command, result: log_pb2.Result) -> log_pb2.Result:
     """Returns the result of applying `command`, or raises the error for its rejection; it also
     refuses a stored result that belongs to a different request with the same request id.
 

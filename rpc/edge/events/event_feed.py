@@ -19,7 +19,7 @@ from quorepo.storage.errors import QuorepoError
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 0.05
-_WOKEN_AT_ONCE = 64  # thousands in one iteration of the event loop would delay other requests
+_WAKE_BATCH = 64  # thousands in one iteration of the event loop would delay other requests
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -41,7 +41,7 @@ class EventFeed:
         """`stream` covers all repositories."""
         self._states, self._stream, self._stopping = states, stream, stopping
         self.shared_reads = SharedReads(states)
-        self._waking = asyncio.Semaphore(_WOKEN_AT_ONCE)
+        self._waking = asyncio.Semaphore(_WAKE_BATCH)
         self._topics = KeyIndex[Watcher]()
         self._filtered: set[Watcher] = set()  # their topics need the directory
         self._position: Position | None = None  # all whom an earlier change concerns were woken

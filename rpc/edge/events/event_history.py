@@ -16,14 +16,14 @@ from quorepo.cluster.state.lookups.undo import former_values
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.rpc.edge.events.event_cursors import Mark
+from quorepo.rpc.edge.events.event_cursors import LogPosition
 
 PAGE = 100
 _COUNTER_MAX = 2**62
 
 
 def in_order(
-    rows: Sequence[TransactionRow], reached: int, renames: Sequence[PathChange], mark: Mark
+    rows: Sequence[TransactionRow], reached: int, renames: Sequence[PathChange], mark: LogPosition
 ) -> tuple[list[TransactionRow | PathChange], int]:
     """Merges a page of transactions and a page of renames into one order, stopping where a later
     page could still contribute an earlier event.

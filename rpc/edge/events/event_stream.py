@@ -26,7 +26,7 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.events.event_cursors import (
     WHOLE,
     Cursor,
-    Mark,
+    LogPosition,
     check_kept,
     later,
     positions_of,
@@ -118,7 +118,7 @@ class EventStream:
         self._request, self._only, self._who = request, only, who
         self._timelines: dict[int, dict[int, int]] = {}  # `timeline_starts`, by group
         self._time_ms = 0
-        self.cursor = Cursor(Mark())
+        self.cursor = Cursor(LogPosition())
         self.directory_index = 0  # the directory's last entry that was looked at
         self.has_more = False
 
@@ -274,7 +274,7 @@ class EventStream:
         return await self.read(function) if found is None else found
 
     def _advance(self, group: int, index: int, position: int = WHOLE) -> None:
-        mark = Mark(index, position, timeline_of_entry(self._timelines[group], index))
+        mark = LogPosition(index, position, timeline_of_entry(self._timelines[group], index))
         if group == GROUP_STORAGE:
             self.cursor = Cursor(mark, self.cursor.renames)
         else:
@@ -369,7 +369,7 @@ class EventStream:
     async def _parts(
         self,
         whole: event_pb2.Event,
-        mark: Mark,
+        mark: LogPosition,
         positions: range,
         page: Callable[[int], Awaitable[list[_RefChange]]],
     ) -> AsyncIterator[event_pb2.WatchResponse]:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from quorepo.rpc.edge.request.slots import OwnSlots
+from quorepo.rpc.edge.request.slots import PerCallerSlots
 
 _TICK_S = 0.001  # or one iteration of a busy event loop, so that load slows the pace
 _QUIET_TICKS = 5
@@ -24,14 +24,14 @@ class WatchAdmission:
     """
 
     def __init__(self) -> None:
-        self._first_of_user = OwnSlots(asyncio.Lock)
+        self._first_of_user = PerCallerSlots(asyncio.Lock)
         self._turn = asyncio.Lock()
         self._arrivals = 0
 
     async def wait(self, user: str) -> None:
         """Returns when a new watch of this user may open."""
         self._arrivals += 1
-        async with self._first_of_user.mine(user), self._turn:
+        async with self._first_of_user.for_caller(user), self._turn:
             quiet = 0
             for _ in range(_TICKS_MAX):
                 arrivals = self._arrivals
@@ -50,12 +50,12 @@ class WatchPace:
     """
 
     def __init__(self) -> None:
-        self._first_of_user = OwnSlots(asyncio.Lock)
+        self._first_of_user = PerCallerSlots(asyncio.Lock)
         self._turn = asyncio.Lock()
 
     def of(self, user: str) -> Callable[[], Awaitable[None]]:
         """Returns the function that a watch of this user awaits before it prepares a message."""
-        return partial(self._wait, self._first_of_user.mine(user))
+        return partial(self._wait, self._first_of_user.for_caller(user))
 
     async def _wait(self, first_of_user: asyncio.Lock) -> None:
         async with first_of_user, self._turn:

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, o
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Cache, NoSpace
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.reply import Keepalive, Reply
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import DamagedPack, NotFound, Unavailable
 from quorepo.storage.git.protocol.advertise import (
@@ -176,7 +176,7 @@ class _CacheFetchHandler(FetchHandler):
 
     async def _negotiate_or_pull(self) -> tuple[bytes, Negotiation]:
         keepalive = EARLY_KEEPALIVE if self._request.sideband_all else b""
-        async with Liveness(self._reply, keepalive) as alive:
+        async with Keepalive(self._reply, keepalive) as alive:
             alive.say(progress_frames(self._request, "Fetching from the forge\n"))
             with contextlib.suppress(DamagedPack):  # the packs have just been replaced
                 return await self._negotiate()

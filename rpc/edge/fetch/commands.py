@@ -9,7 +9,7 @@ from quorepo.rpc.edge.fetch.fetch_keys import has_digest, view_digest
 from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.uploads import Bodies, Incoming
+from quorepo.rpc.edge.request.uploads import BodyMemory, Incoming
 from quorepo.storage.git.protocol.fetch_parser import parse_v0_request, parse_v2_request
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, V2Request
 from quorepo.storage.limits import StorageLimits
@@ -54,7 +54,7 @@ async def read_command(
     )
 
     if len(body) > _LARGE_BODY_BYTES:
-        with Bodies.holding(body):
+        with BodyMemory.holding(body):
             parse = partial(_parse_large, parts.limits, view, version, body)
             return Command(await parts.reads.states.in_thread(parse), None, None)
 

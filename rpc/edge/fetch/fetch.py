@@ -19,7 +19,7 @@ from quorepo.rpc.edge.fetch.stored_repository import StoredRepository
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.reply import Liveness, Reply, write_answer
+from quorepo.rpc.edge.request.reply import Keepalive, Reply, write_answer
 from quorepo.rpc.edge.request.request_context import error_to_report, note_failure
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
@@ -81,7 +81,7 @@ class Fetches(FetchDependencies):
             return taken
 
         try:
-            async with Liveness(reply, CAPABILITY_KEEPALIVE, before=take_unsent):
+            async with Keepalive(reply, CAPABILITY_KEEPALIVE, before=take_unsent):
                 await self.reads.sources.refresh(path, "stored")
         except QuorepoError as error:
             if unsent:

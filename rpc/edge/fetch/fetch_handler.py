@@ -33,7 +33,7 @@ from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase, spent_s
-from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.reply import Keepalive, Reply
 from quorepo.rpc.edge.request.request_context import current_request, error_to_report, note_failure
 from quorepo.storage.errors import (
     DamagedPack,
@@ -216,7 +216,7 @@ class FetchHandler:
         keepalive = KEEPALIVE if request.side_band else b""
         if request.sideband_all:
             keepalive = EARLY_KEEPALIVE
-        async with Liveness(self._reply, keepalive, before=preamble) as alive:
+        async with Keepalive(self._reply, keepalive, before=preamble) as alive:
             await loads.need(repository, lambda text: alive.say(progress_frames(request, text)))
 
     async def _send(self, seen: bytes, negotiation: Negotiation) -> int:
@@ -313,7 +313,7 @@ class FetchHandler:
             return await self._negotiate()
         except NotFound:
             keepalive = EARLY_KEEPALIVE if request.sideband_all else b""
-            async with Liveness(self._reply, keepalive) as alive:
+            async with Keepalive(self._reply, keepalive) as alive:
                 waited = await sources.refresh(
                     path, "missing", lambda text: alive.say(progress_frames(request, text))
                 )
@@ -437,7 +437,7 @@ class FetchHandler:
 
         keepalive = KEEPALIVE if request.side_band else b""
         # The preamble is sent with the pack, unless that takes long: one packet, not three.
-        async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
+        async with Keepalive(self._reply, keepalive, before=self._take_preamble) as alive:
             # A worker may wait in the queue, or derive a missing file, before it counts anything.
             alive.say(progress_frames(request, "Enumerating objects: 0\r"))
             return await claim.build(

@@ -71,7 +71,7 @@ async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before:
         left = answer.pack_bytes  # after the current piece
         has_full_frames = request.side_band == PACKET_BYTES_MAX
         direct = None  # the reply, if the kernel can send it frames straight from a file
-        if has_full_frames and isinstance(reply, FileReply) and reply.takes_files:
+        if has_full_frames and isinstance(reply, FileReply) and reply.supports_sendfile:
             direct = reply
 
         async for piece in read_ahead(answer, files, _QUICK_FRAMES * _PAYLOAD_BYTES):

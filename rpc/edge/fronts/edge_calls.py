@@ -12,7 +12,7 @@ import msgspec
 
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgeClaim
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, CachedPack
 from quorepo.rpc.edge.fronts import messages
@@ -43,7 +43,7 @@ class EdgeCalls:
     reads: Reads
     refused_logins: RefusedLogins
     ssh_commands: SshCommands
-    trail: Trail
+    trail: AuditTrail
     transfer_slots: TransferSlots
 
     def __post_init__(self) -> None:
@@ -134,8 +134,8 @@ class EdgeCalls:
             await streams.feed(asked.data)
 
     async def _record(self, records: messages.Records, _call: Call) -> None:
-        for tally, entry, share_of, time_ms in records.audit:
-            self.trail.tallies[tally].count(entry, share_of, time_ms)
+        for counter, entry, share_of, time_ms in records.audit:
+            self.trail.counters[counter].count(entry, share_of, time_ms)
         for refusal in records.refused_logins:
             self.refused_logins.report(*refusal)
         self.logins.used.update(records.used_credentials)

@@ -9,12 +9,12 @@ import dataclasses
 
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
 from quorepo.rpc.edge.health.activity import ProcessActivity
 from quorepo.rpc.edge.maintenance.derivation import packs_without_tables
-from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
+from quorepo.rpc.edge.metrics import EdgeMetrics, MetricSample
 from quorepo.rpc.edge.reads.pack_readers import Readers
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -55,7 +55,7 @@ class FrontCalls:
     refusals: ForwardedRefusals
     shedding: asyncio.Event
     stale_reads: StaleReads
-    trail: Trail
+    trail: AuditTrail
     metrics: EdgeMetrics
 
     def __post_init__(self) -> None:
@@ -93,7 +93,7 @@ class FrontCalls:
         if records != self._records:
             self.link.notify(records)  # as a result they would be lost after a timeout
 
-    async def _figures(self, _asked: messages.GetMetrics, _call: Call) -> list[Figure]:
+    async def _figures(self, _asked: messages.GetMetrics, _call: Call) -> list[MetricSample]:
         return self.metrics.figures()
 
     async def _readers(self, _asked: messages.GetReaders, _call: Call) -> bytes:

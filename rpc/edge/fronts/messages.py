@@ -12,7 +12,7 @@ from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.fetch.builds import PackSource
 from quorepo.rpc.edge.fetch.fetch_cache import CachedPack
 from quorepo.rpc.edge.fronts.link import Message
-from quorepo.rpc.edge.metrics import Figure
+from quorepo.rpc.edge.metrics import MetricSample
 from quorepo.rpc.edge.request.read_slots import ReadKind
 from quorepo.rpc.edge.ssh.commands import Session
 from quorepo.storage.packs.pack_set import PackSetDescription
@@ -113,7 +113,7 @@ class Records(Message[None]):
     last report.
     """
 
-    audit: list[tuple[str, Entry, str, int]]  # the tally's name, and the arguments of `count`
+    audit: list[tuple[str, Entry, str, int]]  # the counter's name, and the arguments of `count`
     refused_logins: list[list[str]]
     used_credentials: list[bytes]
     viewed: list[str]  # paths with large packs, which may lack derived files
@@ -171,7 +171,7 @@ class Report(Message[None]):
     is_shedding: bool
 
 
-class GetMetrics(Message[list[Figure]]):
+class GetMetrics(Message[list[MetricSample]]):
     """Returns the front's metric samples, which are added to the edge's."""
 
 

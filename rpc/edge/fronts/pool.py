@@ -26,7 +26,7 @@ from quorepo.rpc.edge.fronts.handover import FRONTS_SOCKET, SSH, Endpoint, Hando
 from quorepo.rpc.edge.fronts.link import Handlers, Link, LinkClosed, Message
 from quorepo.rpc.edge.fronts.relay import RELAY_SOCKET, RelayedConnection
 from quorepo.rpc.edge.listening import BACKLOG, listen_when_free
-from quorepo.rpc.edge.metrics import EdgeMetrics, Figure, summed
+from quorepo.rpc.edge.metrics import EdgeMetrics, MetricSample, summed
 from quorepo.rpc.edge.reads.history import remove_streams_of
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
@@ -63,7 +63,7 @@ class JoinedFront:
     is_probed: bool = True
     credentials: ServerCredentials | None = None  # those that it has confirmed
     readers: bytes = b""  # without a report, no pack may be freed
-    figures: list[Figure] = dataclasses.field(default_factory=list)
+    figures: list[MetricSample] = dataclasses.field(default_factory=list)
 
     def load(self) -> int:
         """Returns the number of the front's clients that are not idle."""
@@ -112,7 +112,7 @@ class Fronts:
             for row in range(1, 1 + self.count):
                 self._free_rows.put_nowait(row)
         self._fronts: list[JoinedFront] = []  # the one with the newest connection is last
-        self._figures_of_ended: list[Figure] = []
+        self._figures_of_ended: list[MetricSample] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()
         self._all_up = asyncio.Event()
@@ -208,7 +208,7 @@ class Fronts:
         """
         await self._ask(self._report())
 
-    async def figures(self) -> list[Figure]:
+    async def figures(self) -> list[MetricSample]:
         """Returns the fronts' metric samples. The counts of ended fronts stay, so no
         sum goes back."""
         for front, figures in (await self._ask(messages.GetMetrics())).items():

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.reads.query_workers import QueryWorkers
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.edge.request.rights import ANYONE
-from quorepo.rpc.edge.request.usage import WINDOW_S, Used, busiest, summed
+from quorepo.rpc.edge.request.usage import WINDOW_S, Usage, busiest, summed
 from quorepo.storage.errors import CancelledByAdmin, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import observation_pb2 as pb
 
@@ -228,7 +228,7 @@ def _sum(parts: Iterable[Iterable[pb.Usage]], count: int) -> list[pb.Usage]:
     return _usage(summed((each.name, each) for part in parts for each in part), count)
 
 
-def _usage(sums: Mapping[str, Used], count: int) -> list[pb.Usage]:
+def _usage(sums: Mapping[str, Usage], count: int) -> list[pb.Usage]:
     rows = [
         pb.Usage(
             name=name,

@@ -65,7 +65,7 @@ class HealthWatch:
 
     def job(self) -> BackgroundJob:
         """Returns the job that assesses the cluster's health. An error keeps the last result."""
-        return BackgroundJob("health", self.check, _INTERVAL_S, starts_at_once=True)
+        return BackgroundJob("health", self.check, _INTERVAL_S, starts_immediately=True)
 
     async def last_check(self) -> HealthCheck:
         """Returns the last check's result, and runs a check only if there is none yet."""

@@ -122,7 +122,7 @@ class UrlProbe:
 
     def jobs(self) -> list[BackgroundJob]:
         """Returns the job that probes the advertised URL, if the node is behind a proxy."""
-        job = BackgroundJob("url probe", self._step, _INTERVAL_S, starts_at_once=True)
+        job = BackgroundJob("url probe", self._step, _INTERVAL_S, starts_immediately=True)
         return [job] if is_behind_proxy(self._config) else []
 
     async def _step(self) -> None:

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.ready_route import ready_routes
 from quorepo.rpc.edge.http.smart_http import error_response
 from quorepo.rpc.edge.listening import BACKLOG, listen_when_free
-from quorepo.rpc.edge.metrics import EdgeMetrics, Figure
+from quorepo.rpc.edge.metrics import EdgeMetrics, MetricSample
 from quorepo.rpc.edge.request.client_address import TrustedProxies
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.http_keys import ANSWERED_READ, RECORD
@@ -228,7 +228,7 @@ async def _guarded(
 
 def metrics_application(
     metrics: EdgeMetrics,
-    of_fronts: Callable[[], Awaitable[list[Figure]]],
+    of_fronts: Callable[[], Awaitable[list[MetricSample]]],
     core: Core,
     readiness: Readiness,
     logins: Logins,

@@ -47,7 +47,7 @@ from quorepo.rpc.edge.request.http_keys import RECORD
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import (
-    WRITTEN_AT_ONCE_BYTES_MAX,
+    SINGLE_WRITE_BYTES_MAX,
     Bytes,
     FilePart,
     FileReply,
@@ -210,7 +210,7 @@ class SmartHttp:
         if reply.has_only_keepalives:
             await reply.write(advertised.body)
             return await reply.finish()
-        if len(advertised.body) > WRITTEN_AT_ONCE_BYTES_MAX:
+        if len(advertised.body) > SINGLE_WRITE_BYTES_MAX:
             await write_answer(reply, [advertised.body])
             return await reply.finish()
         self._metrics.bytes_sent.labels(service).inc(len(advertised.body))
@@ -518,7 +518,7 @@ class HttpReply(FileReply):
         self._count(len(data))
 
     @property
-    def takes_files(self) -> bool:
+    def supports_sendfile(self) -> bool:
         """Whether `sendfile` can send the body, because it is neither encrypted nor chunked."""
         return self._left > 0 and not self.request.secure
 

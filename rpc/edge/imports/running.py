@@ -41,7 +41,7 @@ from quorepo.rpc.edge.request.request_context import (
 from quorepo.rpc.edge.request.request_digest import is_other_request
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.request.uploads import Upload
-from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.rpc.edge.writes.new_repositories import Content, CreatedRepository, NewRepositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     DamagedState,
@@ -170,7 +170,7 @@ class Imports:
                 record.is_read = True  # the request that began it has the audit line
             return known
 
-        made = await self._new.made_before(path, origin)
+        made = await self._new.created_earlier(path, origin)
         known = self._repeated(name, origin)  # another retry may have begun it meanwhile
         if known is not None and not known.is_finished:
             return known
@@ -236,8 +236,8 @@ class Imports:
             return known
         node, request_id = _parts(name)
         origin = self._origins.new(identity.user, request_id.bytes)
-        made = await self._new.made(origin)
-        if made is not None and await self._retries.may_have_answer(origin, made.repository_id):
+        made = await self._new.find_created(origin)
+        if made is not None and await self._retries.may_see_result(origin, made.repository_id):
             operation = Operation(name, made.path, 0)
             self._done(operation, made)
             operation.end_ms = 0  # not known any more
@@ -337,7 +337,9 @@ class Imports:
             return after_proposal(error)
         return error
 
-    async def _import(self, operation: Operation, source: Source, origin: Origin) -> Made:
+    async def _import(
+        self, operation: Operation, source: Source, origin: Origin
+    ) -> CreatedRepository:
         layout = self._states.layout(GROUP_STORAGE)
         received = self._metrics.bytes_received.labels("import")
 
@@ -398,7 +400,7 @@ class Imports:
 
         return notify
 
-    def _done(self, operation: Operation, made: Made) -> None:
+    def _done(self, operation: Operation, made: CreatedRepository) -> None:
         operation.revision, operation.path = made.revision, made.path
         operation.repository_id = made.repository_id
         if made.has_lfs:

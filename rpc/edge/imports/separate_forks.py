@@ -22,7 +22,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.writes.fork_refs import ForkRefs
-from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.rpc.edge.writes.new_repositories import Content, CreatedRepository, NewRepositories
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -69,7 +69,7 @@ class SeparateForks:
         """
         path = transfer.target.path
         rest = _Rest(self, source, path, origin, expiry)
-        made = await self.new_repositories.made_before(path, origin)
+        made = await self.new_repositories.created_earlier(path, origin)
         made = made or await self._copy(source, transfer, patterns, origin, rest)
         if made.source is None or made.path != path:
             raise Rejected("the request id belongs to another request", unchanged=True)
@@ -88,7 +88,7 @@ class SeparateForks:
         patterns: Sequence[str],
         origin: Origin,
         rest: _Rest,
-    ) -> Made:
+    ) -> CreatedRepository:
         new = self.new_repositories
         choice, refs = await self.reads.states.in_thread(
             lambda: ForkRefs.choose(source, patterns or ["*"], self.git.hidden_prefixes)
@@ -114,7 +114,7 @@ class SeparateForks:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class _Rest:
-    """Adds the LFS files and the expiry to a fork that shares no packs. Implements `MoreFiles`."""
+    """Adds the LFS files and the expiry to a fork that shares no packs; an `LfsFileSource`."""
 
     parts: SeparateForks
     source: RepositoryView

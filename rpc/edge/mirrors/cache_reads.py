@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
-from quorepo.rpc.edge.access.ref_patterns import starts_of
+from quorepo.rpc.edge.access.ref_patterns import prefixes_of
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.imports.fetching import SourceFailed
 from quorepo.rpc.edge.lfs.content import LfsFile
@@ -448,7 +448,7 @@ class CacheRead:
         # Several wants are mostly those of a clone whose listing went to another node.
         return [
             *(BRANCHES_AND_TAGS if count > 1 else ()),
-            *(s for p in ruled for s in starts_of(p)),
+            *(s for p in ruled for s in prefixes_of(p)),
         ]
 
     async def _unknown(self, wants: set[bytes]) -> set[bytes]:
@@ -581,7 +581,7 @@ def _mirrored_prefixes(mirror: Mirror, prefixes: Collection[bytes]) -> Collectio
         return prefixes
 
     # Two prefixes overlap only if one begins with the other. Their overlap is the longer one.
-    starts = [start for pattern in mirror.record.refs for start in starts_of(pattern)]
+    starts = [start for pattern in mirror.record.refs for start in prefixes_of(pattern)]
     pairs = (sorted((prefix, start)) for prefix in prefixes for start in starts)
     return {longer for shorter, longer in pairs if longer.startswith(shorter)}
 

@@ -269,7 +269,7 @@ class Loads:
             if time.monotonic() >= self._renew_at:
                 await self.renew()
 
-        return BackgroundJob("leases", step, _POLL_S, starts_at_once=True, is_vital=True)
+        return BackgroundJob("leases", step, _POLL_S, starts_immediately=True, is_vital=True)
 
     async def renew(self) -> None:
         """Extends the leases that keep files in use from eviction, in one call to the core for each

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorepo.rpc.edge.request.request_context import current_request, user_served
-from quorepo.rpc.edge.request.slots import FairThreads, OwnSlots
+from quorepo.rpc.edge.request.slots import FairThreads, PerCallerSlots
 from quorepo.storage.packs.read_budget import Preempted, ThreadBudget
 from quorepo.storage.workers.shares import Slots, user_of
 
@@ -24,7 +24,7 @@ class LongReads:
 
     def __init__(self) -> None:
         self._threads = FairThreads(_THREADS, "long reads", has_reserve=False)
-        self._turns = OwnSlots(lambda: Slots(1, has_reserve=False))  # by user and repository
+        self._turns = PerCallerSlots(lambda: Slots(1, has_reserve=False))  # by user and repository
         # The user of each read that has its turn. The running ones are in the order of their start.
         self._waiting: dict[ThreadBudget, str] = {}
         self._running: dict[ThreadBudget, str] = {}
@@ -40,7 +40,7 @@ class LongReads:
         """
         caller, ctx = user_served(), current_request()
         user = user_of(caller)
-        turns = self._turns.mine(f"{user}\n{ctx.repository if ctx else ''}")
+        turns = self._turns.for_caller(f"{user}\n{ctx.repository if ctx else ''}")
         async with turns.slot(caller):
             while True:
                 try:

@@ -158,7 +158,7 @@ class StaleReads:
         def interval_s() -> float:
             return _LEARNER_INTERVAL_S if self.is_learner else _INTERVAL_S
 
-        return BackgroundJob("majority", self._watch, interval_s, starts_at_once=True)
+        return BackgroundJob("majority", self._watch, interval_s, starts_immediately=True)
 
     async def _watch(self) -> None:
         if self.is_learner:

@@ -14,7 +14,7 @@ from quorepo.storage.processes.logs import fields
 log = logging.getLogger(__name__)
 
 
-def exit_at_once(error: FatalError) -> None:
+def exit_immediately(error: FatalError) -> None:
     """Ends the process without any cleanup."""
     log.critical("fatal error; this process exits", exc_info=error)
     os._exit(error.exit_code)

@@ -96,4 +96,4 @@ class LogTurns:
             ) from None
 
         if ctx is not None:
-            ctx.require_again()
+            ctx.recheck_rights()

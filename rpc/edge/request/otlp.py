@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from quorepo.rpc.edge.request.phases import Ended, Phases
+from quorepo.rpc.edge.request.phases import Phases, RequestSummary
 from quorepo.storage.processes.logs import fields
 from quorepo.version import __version__
 
@@ -49,7 +49,7 @@ class OtlpTraces:
         self._tracer = self._provider.get_tracer("quorepo", __version__)
         self._propagator = TraceContextTextMapPropagator()
 
-    def add(self, request: Ended, phases: Phases) -> str:
+    def add(self, request: RequestSummary, phases: Phases) -> str:
         """Exports a finished request's spans. Returns the trace's id; empty if not sampled."""
         now, now_ns = time.perf_counter(), time.time_ns()
 

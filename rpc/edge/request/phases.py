@@ -19,7 +19,7 @@ current_phases: contextvars.ContextVar[Sequence[Phases]]
 current_phases = contextvars.ContextVar("phases", default=())
 
 
-class Ended(NamedTuple):
+class RequestSummary(NamedTuple):
     """The summary of a finished request for traces and logs, without secrets.
 
     Traces and logs omit the fields that are empty.

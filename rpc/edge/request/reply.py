@@ -18,7 +18,7 @@ Bytes = bytes | bytearray | memoryview
 log = logging.getLogger(__name__)
 
 KEEPALIVE_INTERVAL_S = 2.0  # Node.js hangs up after 5 s of silence, and a busy node is late
-WRITTEN_AT_ONCE_BYTES_MAX = 1024 * 1024
+SINGLE_WRITE_BYTES_MAX = 1024 * 1024
 _PART_BYTES = 256 * 1024
 _PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that was over at once
 _PENDING_MAX = 16  # progress texts waiting for a slow client; older ones are dropped
@@ -53,7 +53,7 @@ class Reply(Protocol):
 async def write_answer(reply: Reply, pieces: Sequence[bytes]) -> None:
     """Sends a complete answer. A large one goes in parts, so that no client holds a copy of it."""
     size = sum(map(len, pieces))
-    if size <= WRITTEN_AT_ONCE_BYTES_MAX:
+    if size <= SINGLE_WRITE_BYTES_MAX:
         await reply.write_last(b"".join(pieces))
         return
 
@@ -110,7 +110,7 @@ class FileReply(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def takes_files(self) -> bool:
+    def supports_sendfile(self) -> bool:
         """Whether this response can be sent straight from files, with `write_file`. Ask after
         `announce`.
         """
@@ -124,7 +124,7 @@ class FileReply(abc.ABC):
         """
 
 
-class Liveness:
+class Keepalive:
     """Sends a git client progress, or else keepalives, while its `async with` block runs."""
 
     def __init__(
@@ -155,7 +155,7 @@ class Liveness:
             self._pending.append(frames)
             del self._pending[:-_PENDING_MAX]
 
-    async def __aenter__(self) -> Liveness:
+    async def __aenter__(self) -> Keepalive:
         if self._keepalive:  # most work ends before the first frame is due, and needs no task
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._pause_s, self._start, loop.time())

@@ -95,7 +95,7 @@ class FairThreads:
             del call  # a traceback may keep this frame, and must not keep the result
 
 
-class OwnSlots[T]:
+class PerCallerSlots[T]:
     """Limits each caller's concurrent work with a separate semaphore.
 
     Fairness among callers is left to the queue that the work enters next.
@@ -105,17 +105,17 @@ class OwnSlots[T]:
         self._new_semaphore = new_semaphore
         self._semaphores: WeakValueDictionary[str, T] = WeakValueDictionary()
 
-    def mine(self, caller: str = "") -> T:
+    def for_caller(self, caller: str = "") -> T:
         """Returns the semaphore of a caller, by default the current one."""
         return self._semaphores.setdefault(caller or user_served(), self._new_semaphore())
 
 
-def walk_slots(workers: int, metrics: EdgeMetrics) -> OwnSlots[Slots]:
+def walk_slots(workers: int, metrics: EdgeMetrics) -> PerCallerSlots[Slots]:
     """Returns per-caller semaphores that limit concurrent history walks for rule checks to the
     number of workers.
     """
     hooks = line_hooks(metrics, "rules")
-    return OwnSlots(lambda: Slots(workers, hooks))
+    return PerCallerSlots(lambda: Slots(workers, hooks))
 
 
 class RequestSlots:
@@ -203,7 +203,7 @@ class RequestSlots:
             await asyncio.wait([waiter.given], timeout=pause_s)
             self.check_open()
             if ctx is not None:
-                ctx.require_again()
+                ctx.recheck_rights()
 
     def _busy(self, limit: str, why: str) -> Unavailable:
         self._metrics.busy_refusals.labels(limit).inc()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 
-from quorepo.rpc.edge.request.phases import Ended, Phases
+from quorepo.rpc.edge.request.phases import Phases, RequestSummary
 from quorepo.rpc.edge.request.record import Change, outcome_of
 from quorepo.rpc.edge.request.traces import Traces
 from quorepo.storage.errors import QuorepoError
@@ -40,7 +40,7 @@ class Timings:
         """Returns whether a request that ends now may need a trace or a slow-request line."""
         return self._traces is not None or phases.age_s() >= self._slow_s
 
-    def report(self, request: Ended, phases: Phases, change: Change | None) -> None:
+    def report(self, request: RequestSummary, phases: Phases, change: Change | None) -> None:
         """Traces a finished request, and logs its phases if it was slow.
 
         Call it before the line of its `change` is written.

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 from typing import Protocol
 
-from quorepo.rpc.edge.request.phases import Ended, Phases
+from quorepo.rpc.edge.request.phases import Phases, RequestSummary
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ _PROTOCOLS = ("http/protobuf", "grpc")  # the first is the specification's defau
 class Traces(Protocol):
     """The interface that exports finished requests as traces, in the background."""
 
-    def add(self, request: Ended, phases: Phases) -> str:
+    def add(self, request: RequestSummary, phases: Phases) -> str:
         """Queues the trace of a request that has just ended.
 
         Returns the id of its trace; empty: it is not sampled.

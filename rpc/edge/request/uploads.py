@@ -28,7 +28,7 @@ _BODIES_BYTES_MAX = 256 * 1024 * 1024
 _SMALL_BODY_BYTES = 1024 * 1024
 
 
-class Bodies:
+class BodyMemory:
     """Counts the memory of all request bodies that are being read. Only the event loop uses it."""
 
     counts = NodeCounts()  # the wiring replaces it with the node's table
@@ -157,7 +157,7 @@ class Incoming:
         """
         pieces: list[bytes] = []
         total = 0
-        counts = Bodies.counts
+        counts = BodyMemory.counts
         try:
             while piece := await self.read():
                 total += len(piece)

@@ -16,7 +16,7 @@ _NAMES_KEPT = 100  # by each measure, when a period is full
 
 
 class Amounts(Protocol):
-    """The usage counters that the dataclass `Used` and its protobuf message have in common."""
+    """The usage counters that the dataclass `Usage` and its protobuf message have in common."""
 
     requests: int
     cpu_s: float
@@ -25,7 +25,7 @@ class Amounts(Protocol):
 
 
 @dataclasses.dataclass(slots=True)
-class Used:
+class Usage:
     """The request count, CPU time and traffic of one request, repository or user."""
 
     requests: int = 0
@@ -41,7 +41,7 @@ class Used:
         self.sent_bytes += other.sent_bytes
 
 
-_MEASURES: tuple[Callable[[Used], float], ...] = (
+_MEASURES: tuple[Callable[[Usage], float], ...] = (
     lambda used: used.cpu_s,
     lambda used: used.received_bytes + used.sent_bytes,
     lambda used: used.requests,
@@ -57,8 +57,8 @@ class RecentUsage:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._periods: deque[tuple[float, dict[str, Used]]] = deque(maxlen=WINDOW_S // _PERIOD_S)
-        self._current: dict[str, Used] = {}
+        self._periods: deque[tuple[float, dict[str, Usage]]] = deque(maxlen=WINDOW_S // _PERIOD_S)
+        self._current: dict[str, Usage] = {}
         self._current_ends = float("-inf")
 
     def add(self, name: str, amounts: Amounts) -> None:
@@ -72,10 +72,10 @@ class RecentUsage:
                 kept = busiest(current, _NAMES_KEPT)
                 current.clear()
                 current.update(kept)
-            used = current[name] = Used()
+            used = current[name] = Usage()
         used.add(amounts)
 
-    def sums(self) -> dict[str, Used]:
+    def sums(self) -> dict[str, Usage]:
         """Returns each name's sums over the periods that began within the window."""
         since = self._clock() - WINDOW_S
         return summed(
@@ -83,21 +83,21 @@ class RecentUsage:
         )
 
 
-def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Used]:
+def summed(parts: Iterable[tuple[str, Amounts]]) -> dict[str, Usage]:
     """Sums up usage by repository or user."""
-    sums: dict[str, Used] = {}
+    sums: dict[str, Usage] = {}
     for name, amounts in parts:
         if name not in sums:
-            sums[name] = Used()
+            sums[name] = Usage()
         sums[name].add(amounts)
     return sums
 
 
-def busiest(sums: Mapping[str, Used], count: int) -> dict[str, Used]:
+def busiest(sums: Mapping[str, Usage], count: int) -> dict[str, Usage]:
     """Returns the usage of the repositories or users that are among the top `count` by requests,
     CPU time or traffic.
     """
-    kept: dict[str, Used] = {}
+    kept: dict[str, Usage] = {}
     for measure in _MEASURES:
         values = dict(zip(sums, map(measure, sums.values()), strict=True))
         kept |= {name: sums[name] for name in heapq.nlargest(count, sums, key=values.__getitem__)}

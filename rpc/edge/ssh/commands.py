@@ -136,7 +136,7 @@ class SshCommands:
         change: Change | None,
         streams: Streams,
     ) -> str:
-        identity = self.logins.again(identity)  # the connection may be days old
+        identity = self.logins.revalidate(identity)  # the connection may be days old
         ctx = self.auditor.request_context(identity, command.service, "ssh", peer, change)
         with change or contextlib.nullcontext(), ctx:
             return await command.run(streams)

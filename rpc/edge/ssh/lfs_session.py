@@ -130,7 +130,7 @@ class LfsCommand:
         """
         if self.identity.revalidator is not None:  # a guest's rights depend on the repository
             self.identity = await self.identity.revalidator.renewed(path_of(self.path))
-        self.identity = self.parts.logins.again(self.identity)
+        self.identity = self.parts.logins.revalidate(self.identity)
         change = None
         if is_change:
             change = Change(action, "ssh", self.peer, self.agent)

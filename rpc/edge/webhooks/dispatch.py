@@ -117,7 +117,7 @@ class Dispatch:
                 await self._deliver(job, term)
             return None
 
-        job = BackgroundJob("webhooks", step, _LEAD_S, starts_at_once=True, stops_first=True)
+        job = BackgroundJob("webhooks", step, _LEAD_S, starts_immediately=True, stops_first=True)
         return job
 
     async def _has_webhooks(self) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.listener_config import AdvertiseSection
-from quorepo.rpc.edge.access.ref_patterns import advice_on, is_literal, starts_of
+from quorepo.rpc.edge.access.ref_patterns import advice_on, is_literal, prefixes_of
 from quorepo.rpc.edge.access.rule_reach import count_matches
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Resource
@@ -56,7 +56,7 @@ class WebhookWarnings:
             if pattern == "HEAD":
                 yield "no push changes 'HEAD'; name the branch"
             elif all(
-                is_hidden(start + rest, self._git.hidden_prefixes) for start in starts_of(pattern)
+                is_hidden(start + rest, self._git.hidden_prefixes) for start in prefixes_of(pattern)
             ):
                 yield f"{pattern!r} matches only hidden refs, which are never sent"
             elif advice := advice_on(pattern):

@@ -13,7 +13,7 @@ from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.audit.auditor import Auditor
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.reads.past import Past
 from quorepo.rpc.edge.request.timings import Timings
@@ -31,7 +31,7 @@ class AccessParts:
     visible_repositories: VisibleRepositories
     access_changes: AccessChanges
     lfs_tokens: TransferTokens
-    trail: Trail
+    trail: AuditTrail
     traces: Traces | None
     auditor: Auditor
     visible_refs: VisibleRefs
@@ -59,7 +59,7 @@ def wire_access(
     lfs_tokens = TransferTokens(access_changes, replica.directory, logins)
     cookies = Cookies(access_changes, replica.directory, logins, base.users_file, base.origins)
 
-    trail = Trail(
+    trail = AuditTrail(
         config.node.data_dir / "audit", config.audit.bytes_max, replica.disk, base.clock.now_ms
     )
     traces = open_traces(config.node.name, base.metrics.trace_problems.inc)

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_service import Repos
 from quorepo.rpc.edge.grpc.transport.grpc_server import add_service
 from quorepo.rpc.edge.request.node_counts import NodeCalls, NodeCounts
 from quorepo.rpc.edge.request.slots import PushSlots
-from quorepo.rpc.edge.request.uploads import Bodies
+from quorepo.rpc.edge.request.uploads import BodyMemory
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
@@ -31,7 +31,7 @@ def share_request_limits(config: NodeConfig, counts: NodeCounts, front_count: in
 
     Returns the slots for API calls.
     """
-    Bodies.counts = counts
+    BodyMemory.counts = counts
     calls_max = config.api.calls_max
     return NodeCalls(calls_max, counts) if front_count else Shares(calls_max)
 

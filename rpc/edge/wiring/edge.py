@@ -30,7 +30,7 @@ from quorepo.rpc.edge.http.lfs_locking import LfsLocking
 from quorepo.rpc.edge.http.login_route import login_route
 from quorepo.rpc.edge.reads.pack_readers import readers_job
 from quorepo.rpc.edge.request.client_address import TrustedProxies
-from quorepo.rpc.edge.request.failures import exit_at_once
+from quorepo.rpc.edge.request.failures import exit_immediately
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.ssh.commands import SshCommands
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
@@ -318,7 +318,7 @@ async def open_edge(
     core: Core | Path,
     file_users: FileUsers,
     *,
-    on_fatal: Callable[[FatalError], None] = exit_at_once,
+    on_fatal: Callable[[FatalError], None] = exit_immediately,
     changes: Changes | None = None,
     front_count: int = 0,
 ) -> AsyncIterator[Edge]:

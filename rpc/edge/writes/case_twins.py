@@ -44,7 +44,7 @@ class SearchTooLarge(Exception):
     """Raised when the search for colliding ref names exceeds its limit of steps."""
 
 
-class CaseTwins:
+class CaseCollisions:
     """Checks whether a new ref differs from a protected ref only in case or Unicode
     normalization.
     """
@@ -56,12 +56,12 @@ class CaseTwins:
         head: bytes,
         rules: Sequence[RefRule],
     ) -> None:
-        """`first_ref` and `coming` are for `TwinSearch`. All `rules` protect refs."""
-        self._search = TwinSearch(first_ref, coming)
+        """`first_ref` and `coming` are for `CaseVariantSearch`. All `rules` protect refs."""
+        self._search = CaseVariantSearch(first_ref, coming)
         self._head = head
         self._rules = rules
 
-    def escaped(
+    def protected_collision(
         self, name: bytes, is_visible: Callable[[bytes], bool]
     ) -> tuple[bytes, RefRule] | None:
         """Returns a ref that collides with `name`, and a rule that protects that ref but not
@@ -98,23 +98,23 @@ class CaseTwins:
         for spelling, rest in self._search.spellings(name, starts):
             if spelling + rest != name:
                 yield from self._at(spelling, rest)
-            elif not rest and name in self._search.firsts(name):
+            elif not rest and name in self._search.first_with_prefix(name):
                 yield _Rival(name, is_same_name=True)
 
     def _at(self, spelling: bytes, rest: bytes) -> Iterator[_Rival]:
         """Yields the rivals at a twin of a name, or of its folder that `rest` follows."""
-        firsts = self._search.firsts
-        if spelling in firsts(spelling):
+        first_with_prefix = self._search.first_with_prefix
+        if spelling in first_with_prefix(spelling):
             yield _Rival(spelling, is_same_name=not rest)
 
-        below = firsts(spelling, b"/")
+        below = first_with_prefix(spelling, b"/")
         if below and rest:
-            yield _Rival(spelling + rest, spelling + rest in firsts(spelling, rest))
+            yield _Rival(spelling + rest, spelling + rest in first_with_prefix(spelling, rest))
         elif below:
             yield from (_Rival(name, is_same_name=False) for name in below)
 
 
-class TwinSearch:
+class CaseVariantSearch:
     """Searches a repository for refs that differ from a name only in case or Unicode normalization.
 
     Its methods raise SearchTooLarge.
@@ -132,12 +132,12 @@ class TwinSearch:
         self._coming = sorted(coming)
         self._steps_left = steps_max
 
-    def refs_beside(self, name: bytes) -> Iterator[bytes]:
+    def case_variants(self, name: bytes) -> Iterator[bytes]:
         """Yields a ref for each case variant of a branch or tag, or of one of its folders."""
         for spelling, rest in self.spellings(name, (b"",)):
             if spelling + rest != name:
-                yield from (one for one in self.firsts(spelling) if one == spelling)
-                yield from self.firsts(spelling, b"/")
+                yield from (one for one in self.first_with_prefix(spelling) if one == spelling)
+                yield from self.first_with_prefix(spelling, b"/")
 
     def spellings(self, name: bytes, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
         """Yields the case variants that refs use for each leading part of a ref name, such as
@@ -154,7 +154,7 @@ class TwinSearch:
             yield from ((spelling, rest) for spelling in spellings)
             spellings = self._extended(spellings, b"/", starts) if rest else []
 
-    def firsts(self, start: bytes, end: bytes = b"") -> list[bytes]:
+    def first_with_prefix(self, start: bytes, end: bytes = b"") -> list[bytes]:
         """Returns the first ref name with the prefix `start + end` among the refs being created,
         and the first among the stored refs.
         """
@@ -180,7 +180,7 @@ class TwinSearch:
 
             for length, end in _next_characters(letters[place : place + _FOLDED_LENGTH_MAX]):
                 for start in here:
-                    if _may_lead_to(start + end, starts) and self.firsts(start, end):
+                    if _may_lead_to(start + end, starts) and self.first_with_prefix(start, end):
                         found.setdefault(place + length, set()).add(start + end)
         return sorted(found.get(len(letters), ()))
 

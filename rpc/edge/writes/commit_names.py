@@ -36,7 +36,7 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
 
-_SCANNED_AT_ONCE_MAX = 200  # refs, on the event loop
+_SCANNED_INLINE_MAX = 200  # refs, on the event loop
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -129,7 +129,7 @@ class CommitNames:
 
 def _has_few_refs(state: Connection, repository_id: str) -> bool:
     query = "SELECT 1 FROM refs WHERE repository_id = ? LIMIT 1 OFFSET ?"
-    return not state.execute(query, (repository_id, _SCANNED_AT_ONCE_MAX)).fetchall()
+    return not state.execute(query, (repository_id, _SCANNED_INLINE_MAX)).fetchall()
 
 
 def _named_like_ids(state: Connection, repository_id: str) -> list[Ref]:

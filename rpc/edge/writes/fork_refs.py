@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns, globs_of, is_literal, starts_of
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, globs_of, is_literal, prefixes_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.writes.ref_parts import default_branch
 from quorepo.storage.errors import NotFound
@@ -40,7 +40,7 @@ class ForkRefs:
         choice = cls(tuple(meant.values()), hidden)
         refs = choice.among(view.refs)
         for given, pattern in meant.items():
-            if not refs or (is_literal(pattern) and refs.keys().isdisjoint(starts_of(pattern))):
+            if not refs or (is_literal(pattern) and refs.keys().isdisjoint(prefixes_of(pattern))):
                 raise NotFound(
                     f"no ref of {view.path!r} matches {given!r}",
                     next_step="name a branch, a tag or a pattern such as 'release/*'; "

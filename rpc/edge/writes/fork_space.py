@@ -45,7 +45,7 @@ class ForkSpace:
         self._bytes = 0
 
     @contextlib.asynccontextmanager
-    async def taken(self, source: RepositoryView, new_path: str) -> AsyncIterator[None]:
+    async def reserve(self, source: RepositoryView, new_path: str) -> AsyncIterator[None]:
         """Reserves disk space for one fork while the block runs. Raises StorageFull."""
         own, copied = await self._reads.states.in_group(source.group, lambda c: _cost(c, source))
         self._forks += 1

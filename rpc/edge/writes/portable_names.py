@@ -17,7 +17,7 @@ from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.request_context import RequestContext
-from quorepo.rpc.edge.writes.case_twins import STEPS_MAX, SearchTooLarge, TwinSearch
+from quorepo.rpc.edge.writes.case_twins import STEPS_MAX, CaseVariantSearch, SearchTooLarge
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import Rejected
 from quorepo.storage.operations.portable_refs import FETCHED, unportable_warning
@@ -30,9 +30,9 @@ _NAMES = (
 )
 _READ_PER_NAME_MAX = 50  # stored names; reading that many costs about as much as one search
 # What may run on the event loop. A thread would wait for the GIL after each lookup.
-_NEW_AT_ONCE_MAX = 4
-_STEPS_AT_ONCE_MAX = 3000
-_STORED_AT_ONCE_MAX = 100
+_NEW_INLINE_MAX = 4
+_STEPS_INLINE_MAX = 3000
+_STORED_INLINE_MAX = 100
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -55,8 +55,8 @@ class PortableNames:
 
         check = partial(self._of_new, reservation.repository_id, names)
         warning = None
-        if len(names) <= _NEW_AT_ONCE_MAX:
-            warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STEPS_AT_ONCE_MAX))
+        if len(names) <= _NEW_INLINE_MAX:
+            warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STEPS_INLINE_MAX))
         if warning is None:
             warning = await self._in_thread(partial(check, STEPS_MAX))
 
@@ -73,7 +73,7 @@ class PortableNames:
             names = _stored_names(state, repository_id, limit)
             return None if len(names) == limit else unportable_warning(self._fetched(names))
 
-        warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STORED_AT_ONCE_MAX))
+        warning = self.states.lookup_nowait(GROUP_STORAGE, partial(check, _STORED_INLINE_MAX))
         if warning is None:
             warning = await self._in_thread(partial(check, None))
         if warning:
@@ -86,9 +86,9 @@ class PortableNames:
         limit = _READ_PER_NAME_MAX * len(names)
         others = _stored_names(state, repository_id, limit)
         if len(others) == limit:
-            search = TwinSearch(partial(_first_name, state, repository_id), (), steps_max)
+            search = CaseVariantSearch(partial(_first_name, state, repository_id), (), steps_max)
             try:
-                others = [other for name in names for other in search.refs_beside(name)]
+                others = [other for name in names for other in search.case_variants(name)]
             except SearchTooLarge:
                 return None
         return unportable_warning(names, self._fetched(others))

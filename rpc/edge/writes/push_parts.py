@@ -18,7 +18,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_outcome import PushOutcome
 from quorepo.rpc.edge.writes.ref_parts import EntryLimit, check_depth, in_order
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
-from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reason
+from quorepo.rpc.edge.writes.transactions import Transactions, TransactionSeries, refusal_reason
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import (
     CorruptPack,
@@ -78,7 +78,7 @@ class PushParts:
 
     # ---- a push that was sent before
 
-    async def replay_answers(self, target: Target, origin: Origin) -> Target:
+    async def replay_results(self, target: Target, origin: Origin) -> Target:
         """Gives a retried push the stored results of its transactions that were already applied.
         Returns the target for the refs that are still open.
 
@@ -89,7 +89,7 @@ class PushParts:
         last, more = b"", True
         while more:
             step = _step(origin, self._decided)
-            kept = await self._transactions.kept(self._path, target.view, step)
+            kept = await self._transactions.stored_result(self._path, target.view, step)
             if kept is None:
                 break
             names = names or {change.name: i for i, change in enumerate(self._changes)}
@@ -110,7 +110,7 @@ class PushParts:
             self._refuse(order, _GONE)
             return target
         view = view.in_format(target.object_format)
-        return await self.replay_answers(Target(self._path, view, view.object_format), origin)
+        return await self.replay_results(Target(self._path, view, view.object_format), origin)
 
     def _has_more_parts(self, kept: log_pb2.TransactionResult) -> bool:
         """Returns whether more parts of the push follow the part with this stored result.
@@ -128,7 +128,7 @@ class PushParts:
         self,
         verified: Verified,
         verification: Verification,
-        series: Series,
+        series: TransactionSeries,
         origin: Origin,
         say: Callable[[str], None],
         *,
@@ -158,7 +158,7 @@ class PushParts:
 
             answer = b""
             if may_be_repeated:
-                answer = self._transactions.first_answer(self._path, more=bool(todo))
+                answer = self._transactions.encode_answer(self._path, more=bool(todo))
 
             # Once the pack is stored, a prune requires only that this part's tips still exist.
             if series.is_begun:
@@ -187,7 +187,9 @@ class PushParts:
         return changes[: self._entry_limit.next_part(changes)] if is_split else changes
 
     @contextlib.contextmanager
-    def _explaining_failure(self, series: Series, later: Sequence[int]) -> Iterator[None]:
+    def _explaining_failure(
+        self, series: TransactionSeries, later: Sequence[int]
+    ) -> Iterator[None]:
         """Keeps a part's error from misleading the client about the `later` refs, or the pack."""
         try:
             yield

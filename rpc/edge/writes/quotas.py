@@ -263,7 +263,11 @@ class Quotas:
         quota check is fast.
         """
         return BackgroundJob(
-            "quotas", self._follow_once, _FOLLOW_INTERVAL_S, starts_at_once=True, stops_first=True
+            "quotas",
+            self._follow_once,
+            _FOLLOW_INTERVAL_S,
+            starts_immediately=True,
+            stops_first=True,
         )
 
     async def _follow_once(self) -> None:

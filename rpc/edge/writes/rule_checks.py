@@ -31,9 +31,9 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
-from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge
+from quorepo.rpc.edge.writes.case_twins import CaseCollisions, SearchTooLarge
 from quorepo.rpc.edge.writes.new_history import Find, find_faults
-from quorepo.rpc.edge.writes.rule_history import held_under
+from quorepo.rpc.edge.writes.rule_history import restored_signed_refs
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, Cause, SpaceRequest
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
@@ -157,7 +157,9 @@ class RuleChecker:
         packs = counted_bytes(*new, *own_packs)
         return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
-    def note_full(self, view: RepositoryView | None, cause: Cause, folder: str = "") -> None:
+    def request_pack_merge(
+        self, view: RepositoryView | None, cause: Cause, folder: str = ""
+    ) -> None:
         """Asks maintenance to merge a repository's packs, to free space under a limit or quota."""
         if view is None or (cause == "bases" and view.repository_id in self.full):
             return  # a waiting refusal asks for more
@@ -263,11 +265,11 @@ class RuleChecks:
         rules = self.protecting
         created = self._created(changes, refs)
         named = (name for rule in rules for name in rule.literal_names)
-        twins = CaseTwins(first_ref, [*created, *named], head, rules)
+        twins = CaseCollisions(first_ref, [*created, *named], head, rules)
 
         for name, change in created.items():
             try:
-                found = twins.escaped(name, self._is_visible)
+                found = twins.protected_collision(name, self._is_visible)
             except SearchTooLarge:
                 rule = next(rule for rule in rules if not rule.matches(name))
                 what = "a name that is too costly to compare in all letter cases"
@@ -334,7 +336,9 @@ class RuleChecks:
                 held: set[bytes] = set()
                 if is_restore and view:
                     for other in trusted:
-                        held |= await held_under(self._checker.states, view, other, rule, changes)
+                        held |= await restored_signed_refs(
+                            self._checker.states, view, other, rule, changes
+                        )
                 left = [change for change in changes if change.name not in held]
                 await self._check_history(rule, trusted, left, before, "signature", self._unsigned)
         return self.refused

@@ -21,7 +21,7 @@ from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Resource
 
 
-async def held_under(
+async def restored_signed_refs(
     states: States,
     view: RepositoryView,
     trusted: RefRule,

@@ -73,15 +73,15 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
-_MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
-_MADE_AT_ONCE_ACTIONS_MAX = 100
+_INLINE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
+_INLINE_ACTIONS_MAX = 100
 # Turns of the event loop until a request to the core is sent: this task's, its round's, and the
 # write. A small commit is here whole, and is made without another turn.
 _TURNS_UNTIL_ASKED = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Built:
+class PreparedUpdate:
     """What one attempt at a server-side commit or tag built: ref values, packs and the response."""
 
     new: bytes | None  # None deletes the ref
@@ -98,7 +98,7 @@ class Built:
     @classmethod
     def of(
         cls, made: OperationResult, expected: bytes | None, taken: Sequence[bytes] = ()
-    ) -> Built:
+    ) -> PreparedUpdate:
         """Combines the objects of a server-side commit, merge or tag with the ref's expected old
         value, for the transaction that updates the ref.
         """
@@ -110,7 +110,7 @@ class Built:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Done:
+class UpdateResult:
     """The result of a server-side commit or tag: the response, and the outcome of the ref update.
 
     A retried request gets the response that was stored the first time.
@@ -121,7 +121,7 @@ class Done:
     change: RefChange
 
 
-Build = Callable[[RepositoryView], Awaitable[Built]]
+Build = Callable[[RepositoryView], Awaitable[PreparedUpdate]]
 LeftS = Callable[[float], float]  # of the caller's time, at most so much
 
 
@@ -131,7 +131,7 @@ class _Early:
 
     view: RepositoryView
     file_rules: list[FileRule]
-    built: Built | Exception
+    built: PreparedUpdate | Exception
 
     def still_holds(self, now: RepositoryView, file_rules: list[FileRule]) -> bool:
         """Returns whether the view and rules that the attempt used are current, as far as is
@@ -146,7 +146,7 @@ class _Early:
             now.row.counter,
         )
 
-    def outcome(self) -> Built:
+    def outcome(self) -> PreparedUpdate:
         """Returns the result of `build`, or raises its error."""
         if isinstance(self.built, Exception):
             raise self.built
@@ -241,7 +241,7 @@ class Operations:
     async def run(
         self, path: str, ref: bytes, origin: Origin, build: Build, *, again: bool,
         confirmed: asyncio.Task[None], timeout_s: float = math.inf, is_long: bool = False,
-    ) -> Done:  # fmt: skip
+    ) -> UpdateResult:  # fmt: skip
         """Calls `build` to make a commit, merge or tag, and moves `ref` through Raft, at most once
         for this request.
 
@@ -268,7 +268,9 @@ class Operations:
             view = await self._reads.open(path, consistency="local")
             _, result = await self._recorded(origin, 0, view, again)
             if result is not None:
-                return Done(json.loads(result.answer or b"{}"), result, RefChange(ref, None, None))
+                return UpdateResult(
+                    json.loads(result.answer or b"{}"), result, RefChange(ref, None, None)
+                )
         async with self._queues.turn(branch, left_s(math.inf)):
             with Phase("wait"):
                 await self._backoff.before(branch, left_s(math.inf))
@@ -277,7 +279,7 @@ class Operations:
     async def _race(
         self, path: str, ref: bytes, origin: Origin, build: Build, again: bool,
         confirmed: asyncio.Task[None], left_s: LeftS, is_long: bool,
-    ) -> Done:  # fmt: skip
+    ) -> UpdateResult:  # fmt: skip
         """Retries until an attempt wins the race or the caller's time is over."""
         early = None if is_long else await self._begin(path, origin, build)
         attempt = 0
@@ -303,7 +305,7 @@ class Operations:
             # Prepares the new view for the next reader, which is often this client.
             self._tasks.spawn(self._reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
-                return Done(json.loads(result.answer or b"{}"), result, change)
+                return UpdateResult(json.loads(result.answer or b"{}"), result, change)
             self._backoff.lost(origin.attempt(attempt).request_id)
             attempt += 1
             if left_s(math.inf) <= _TIME_LEFT_S_MIN:
@@ -352,7 +354,7 @@ class Operations:
         return kept.transaction
 
     async def _commit(
-        self, view: RepositoryView, change: RefChange, built: Built, step: Origin,
+        self, view: RepositoryView, change: RefChange, built: PreparedUpdate, step: Origin,
         left_s: LeftS,
     ) -> log_pb2.TransactionResult:  # fmt: skip
         view = view.in_format(built.object_format or view.object_format)
@@ -384,7 +386,7 @@ class Operations:
                 verify=verify,
                 timeout_s=left_s(PROPOSE_TIMEOUT_S),
                 answer=json.dumps(built.answer).encode("ascii"),
-                walks=self._walks.mine(),
+                walks=self._walks.for_caller(),
             )
 
     async def make(
@@ -408,7 +410,7 @@ class Operations:
             signs = not isinstance(operation, Fetch | MakeTag) and keys.signs(view, ref)
             if isinstance(operation, CommitFiles | MakeTag) and not (signs or keeps):
                 with contextlib.suppress(TooMuchWork):
-                    return self._make_at_once(view, ref, operation)
+                    return self._make_inline(view, ref, operation)
             async with self._push_slots.take():
                 fsck = self._fsck.policy(view.path).overrides
                 job = RunOperation(
@@ -429,14 +431,14 @@ class Operations:
                     return await self._fork_walks.with_ref_values(view.foreign.own, run)
                 return await run(None)
 
-    def _make_at_once(
+    def _make_inline(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
     ) -> OperationResult:
         """Makes small objects on the event loop, at half a worker's cost. Raises TooMuchWork."""
         if isinstance(operation, CommitFiles) and (
             operation.content_file
-            or len(operation.small_content) > _MADE_AT_ONCE_BYTES_MAX
-            or len(operation.actions) > _MADE_AT_ONCE_ACTIONS_MAX
+            or len(operation.small_content) > _INLINE_BYTES_MAX
+            or len(operation.actions) > _INLINE_ACTIONS_MAX
         ):
             raise TooMuchWork
         if not self._reads.are_open(view, with_graph=False):

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.reads.stored_results import STAGING_PREFIX
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
-from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
+from quorepo.rpc.edge.writes.transactions import Transactions, TransactionSeries, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.processes.logs import fields, request_text
@@ -80,7 +80,7 @@ class StagedRepositories:
         answer: PathAnswer,
         verified: Verified,
         parts: Sequence[Sequence[RefChange]],
-        series: Series,
+        series: TransactionSeries,
         origin: Origin,
         verification: Verification,
         head: bytes,

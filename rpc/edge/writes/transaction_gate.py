@@ -80,7 +80,7 @@ class Proposal:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Terms:
+class ApplicableChecks:
     """The rules, callbacks, quotas and LFS checks that apply to one transaction."""
 
     resource: Resource
@@ -89,7 +89,7 @@ class Terms:
     uses_lfs: bool
     quotas: Sequence[Quota]
 
-    def concern(self, name: bytes) -> bool:
+    def applies_to(self, name: bytes) -> bool:
         """Returns whether a callback or a rule applies to the ref `name`, so that its old and new
         object ids must be known.
         """
@@ -101,7 +101,7 @@ class Terms:
             return True
         if any(rule.protects for rule in self.rules) and any(map(needs_name_check, changes)):
             return True
-        return bool(self.rules or self.callbacks) and any(self.concern(c.name) for c in changes)
+        return bool(self.rules or self.callbacks) and any(self.applies_to(c.name) for c in changes)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -114,7 +114,7 @@ class Verdict:
 
     changes: Sequence[RefChange]
     refused: Mapping[bytes, str]  # reasons by ref name
-    terms: Terms | None = None
+    terms: ApplicableChecks | None = None
 
 
 class Gate:
@@ -198,7 +198,7 @@ class Gate:
         ctx = proposal.origin.ctx
         return ctx is None or verdict.terms == await self._terms(ctx, proposal)
 
-    async def _terms(self, ctx: RequestContext, proposal: Proposal) -> Terms:
+    async def _terms(self, ctx: RequestContext, proposal: Proposal) -> ApplicableChecks:
         """Returns the rules, callbacks and quotas that apply to a proposal.
 
         Raises unless the caller has the right, now and on the repository's present path.
@@ -239,7 +239,7 @@ class Gate:
             ctx.relies_on_advertisement = False
             return await self._terms(ctx, proposal)
 
-        return Terms(resource, rules, callbacks, uses_lfs, quotas)
+        return ApplicableChecks(resource, rules, callbacks, uses_lfs, quotas)
 
     async def _present_path(self, reservation: Reservation) -> str:
         """Brings the directory up to date, and returns the repository's path after any renames."""
@@ -258,7 +258,7 @@ class Gate:
         paths = directory.rows(access.paths_of, reservation.repository_id)
         return paths[0] if paths else reservation.path
 
-    async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
+    async def _view(self, proposal: Proposal, terms: ApplicableChecks) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""
         reservation = proposal.reservation
         path = reservation.path if proposal.final_path else terms.resource.path
@@ -274,7 +274,7 @@ class Gate:
         self,
         ctx: RequestContext,
         proposal: Proposal,
-        terms: Terms,
+        terms: ApplicableChecks,
         view: RepositoryView | None,
         changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
@@ -332,7 +332,7 @@ class Gate:
     async def _check_without_objects(
         self,
         proposal: Proposal,
-        terms: Terms,
+        terms: ApplicableChecks,
         view: RepositoryView | None,
         changes: Sequence[RefChange],
         new: Sequence[log_pb2.PackAddition],
@@ -346,9 +346,9 @@ class Gate:
         checks.without_objects(push_bytes=push_bytes, repository_bytes=size)
 
         if checks.is_full:
-            self._rule_checker.note_full(view, "limit")
+            self._rule_checker.request_pack_merge(view, "limit")
         elif size and _is_mostly_bases(view):
-            self._rule_checker.note_full(view, "bases")
+            self._rule_checker.request_pack_merge(view, "bases")
         return checks
 
     async def _check_shadowing(
@@ -385,7 +385,7 @@ class Gate:
     async def _over_quota(
         self,
         proposal: Proposal,
-        terms: Terms,
+        terms: ApplicableChecks,
         view: RepositoryView | None,
         refused: Mapping[bytes, str],
     ) -> dict[bytes, str]:
@@ -401,17 +401,17 @@ class Gate:
                     terms.resource.path, proposal.reservation.repository_id, packs
                 )
             except QuotaExceeded as error:
-                self._rule_checker.note_full(view, "quota", error.folder)
+                self._rule_checker.request_pack_merge(view, "quota", error.folder)
                 advice = SPACE_ADVICE if view is not None and error.excess_bytes else ""
                 return dict.fromkeys(names, error.why + advice)
             if _is_mostly_bases(view):
-                self._rule_checker.note_full(view, "bases")
+                self._rule_checker.request_pack_merge(view, "bases")
         return {}
 
     async def _ask_callbacks(
         self,
         proposal: Proposal,
-        terms: Terms,
+        terms: ApplicableChecks,
         view: RepositoryView | None,
         changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
@@ -565,13 +565,13 @@ def _hex(oid: bytes | None) -> str | None:
 
 
 def _pin(
-    proposal: Proposal, terms: Terms, view: RepositoryView | None
+    proposal: Proposal, terms: ApplicableChecks, view: RepositoryView | None
 ) -> tuple[list[RefChange], list[RefChange]]:
     """Pins the old values that checks depend on; returns all changes, and those to examine."""
     pinned, examined = [], []
     for change in proposal.changes:
         old = view.refs.get(change.name) if view else None
-        if not terms.concern(change.name):
+        if not terms.applies_to(change.name):
             pinned.append(change)
         elif change.any_old or change.expected == old:
             pinned.append(RefChange(change.name, change.new, old))

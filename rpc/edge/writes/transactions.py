@@ -78,7 +78,7 @@ _REPLICATE_BYTES_PER_S = 1024 * 1024
 
 
 @dataclasses.dataclass(slots=True)
-class Series:
+class TransactionSeries:
     """The state that the transactions of one request share, as when a large push is split."""
 
     reservation: Reservation
@@ -129,7 +129,7 @@ class Transactions:
         self._git = git
         self.push_config = push_config
 
-    async def kept(
+    async def stored_result(
         self, path: str, view: RepositoryView | None, origin: Origin
     ) -> log_pb2.TransactionResult | None:
         """Returns the stored result of an earlier attempt of this request at `path`; None if there
@@ -148,7 +148,7 @@ class Transactions:
         return None
 
     @staticmethod
-    def first_answer(path: str, *, more: bool = False) -> bytes:
+    def encode_answer(path: str, *, more: bool = False) -> bytes:
         """Encodes the JSON that is stored with a transaction's result, for a repeated request.
 
         It keeps the request's path after the repository is gone, and whether the request had `more`
@@ -158,7 +158,7 @@ class Transactions:
 
     @classmethod
     def _first_answers(cls, path: str) -> tuple[bytes, bytes]:
-        return cls.first_answer(path), cls.first_answer(path, more=True)
+        return cls.encode_answer(path), cls.encode_answer(path, more=True)
 
     async def reserve_path(self, target: Target, origin: Origin, attempt: int = 0) -> Reservation:
         """Returns the path and id of the repository that a transaction writes to, and reserves them
@@ -206,7 +206,7 @@ class Transactions:
         atomic: bool,
         origin: Origin,
         verify: Verify,
-        series: Series | None = None,
+        series: TransactionSeries | None = None,
         push_options: Sequence[str] = (),
         timeout_s: float = PROPOSE_TIMEOUT_S,
         answer: bytes = b"",

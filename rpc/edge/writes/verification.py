@@ -119,7 +119,7 @@ class Verified:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class FsckTerms:
+class FsckOverrides:
     """Overrides the fsck policy: names the path whose settings apply, and further errors to
     allow.
     """
@@ -146,7 +146,7 @@ class Verifier:
         self,
         changes: Sequence[RefChange],
         on_progress: Callable[[str], None],
-        terms: FsckTerms | None = None,
+        terms: FsckOverrides | None = None,
         *,
         needs_lfs_files: bool = False,
     ) -> Verification:
@@ -228,7 +228,7 @@ class Verification:
         verifier: Verifier,
         changes: Sequence[RefChange],
         on_progress: Callable[[str], None],
-        terms: FsckTerms | None = None,
+        terms: FsckOverrides | None = None,
         *,
         is_for_cache: bool = False,
         needs_lfs_files: bool = False,
@@ -259,7 +259,7 @@ class Verification:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
             Unavailable: the workers are busy.
         """
-        terms = self._terms or FsckTerms(target.path)
+        terms = self._terms or FsckOverrides(target.path)
         configured = self._verifier.fsck.policy(terms.path).overrides
         fsck = {**self._lenient, **configured, **terms.allowed}
 

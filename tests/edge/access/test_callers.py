@@ -59,5 +59,5 @@ def test_a_background_job_reads_as_the_node(server, created):
         await server.edge.replica.reads.open(created)
         has_read.set()
 
-    with server.running(BackgroundJob("reader", step, 3600.0, starts_at_once=True)):
+    with server.running(BackgroundJob("reader", step, 3600.0, starts_immediately=True)):
         server.do(has_read.wait())

@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.rpc.edge.request.request_context import RequestContext, counted_as, user_served
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity
-from quorepo.rpc.edge.request.slots import FairThreads, OwnSlots
+from quorepo.rpc.edge.request.slots import FairThreads, PerCallerSlots
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers import worker_pool
@@ -111,11 +111,11 @@ async def test_another_user_has_a_thread_while_a_flood_blocks_its_own():
 
 
 def test_no_user_waits_for_the_checks_of_another_users_changes():
-    walks = OwnSlots(asyncio.Lock)
+    walks = PerCallerSlots(asyncio.Lock)
     with counted_as("flood"):
-        of_flood = walks.mine()
-        assert walks.mine() is of_flood
-    assert walks.mine() is not of_flood
+        of_flood = walks.for_caller()
+        assert walks.for_caller() is of_flood
+    assert walks.for_caller() is not of_flood
 
 
 def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):

@@ -110,7 +110,7 @@ def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monke
 
     async def check_again():
         identity = await logins.by_header("Bearer w", app)
-        assert logins.again(identity).user == identity.user
+        assert logins.revalidate(identity).user == identity.user
         with monkeypatch.context() as patch:
             if cause == "no majority":
                 patch.setattr(Directory, "is_stale", True)
@@ -118,7 +118,7 @@ def test_a_running_guest_stops_when_nobody_can_confirm_it(api, forge, app, monke
                 later = guests.monotonic() + 3600
                 patch.setattr(guests, "monotonic", lambda: later)
             with pytest.raises(Unavailable):
-                logins.again(identity)
+                logins.revalidate(identity)
         await logins.by_header("Bearer w", app)  # waits for the question that has begun
 
     api.under_test.do(check_again())

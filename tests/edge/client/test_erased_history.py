@@ -18,7 +18,7 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1.core_pb2 import CoreCondition
-from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, Mark
+from quorepo.rpc.edge.events.event_cursors import WHOLE, Cursor, LogPosition
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey
 from quorepo.rpc.edge.grpc.services.repositories import repository_purge
 from quorepo.rpc.edge.web.result_cache import ResultCache
@@ -318,7 +318,7 @@ def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
 
     for timeline, index in (1, old.index + 1), (2, seen[1].index), (4, seen[1].index):
         with pytest.raises(errors.CursorOutOfRange, match=f"of timeline {timeline}"):
-            events(client, 1, Cursor(Mark(index, WHOLE, timeline)).packed())
+            events(client, 1, Cursor(LogPosition(index, WHOLE, timeline)).packed())
 
 
 def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):

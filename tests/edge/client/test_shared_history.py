@@ -13,7 +13,7 @@ from quorepo.cluster.state.lookups import callers, history
 from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.events import event_stream
-from quorepo.rpc.edge.events.event_cursors import Cursor, Mark
+from quorepo.rpc.edge.events.event_cursors import Cursor, LogPosition
 
 APP = "team/app"
 ENTRIES = (["a", "bcd", "e"], ["f", "g"])  # each letter is a tag, and each word a transaction
@@ -64,7 +64,7 @@ def test_a_watcher_resumes_after_every_message(client, monkeypatch):
     assert [one.revision.counter for one in seen] == [0, 1, 2, 3, 3, 4, 5, 6]
     for number, event in enumerate(seen[:-1], 1):
         assert events(client, len(seen) - number, event.cursor) == seen[number:]
-    assert seen[5].cursor == Cursor(Mark(seen[2].index)).packed()
+    assert seen[5].cursor == Cursor(LogPosition(seen[2].index)).packed()
 
 
 def test_the_audit_pages_through_an_entry(client, monkeypatch):

@@ -104,7 +104,7 @@ def test_forks_and_refused_writes_take_turns(api, client, team, push):
     for number in range(3):
         fork = f"{team}-elsewhere/{number}"
         client.repositories.fork(f"{team}/app", fork)
-        checker.note_full(server.do(server.edge.replica.reads.open(fork)), "leftovers")
+        checker.request_pack_merge(server.do(server.edge.replica.reads.open(fork)), "leftovers")
     assert not push(random.randbytes(LIMIT - len(DATA)))
 
     with mock.patch.object(Pace, "pause_s", return_value=1.0):  # so a step takes one repository

@@ -286,7 +286,7 @@ def test_a_removed_folder_serves_no_old_refs(api, old, follow, team, endpoint, t
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_http_sends_keepalives_during_the_first_run(old, follow, tmp_path, monkeypatch, fails):
-    monkeypatch.setattr(fetch, "Liveness", functools.partial(fetch.Liveness, interval_s=0.05))
+    monkeypatch.setattr(fetch, "Keepalive", functools.partial(fetch.Keepalive, interval_s=0.05))
     proceed, trace = threading.Event(), tmp_path / "trace"
     trace.touch()
 

@@ -147,7 +147,7 @@ def test_a_quiet_clone_survives_the_keepalives_of_its_load(
     server, tier, cold, tmp_path, version, monkeypatch
 ):
     monkeypatch.setattr(
-        fetch_handler, "Liveness", functools.partial(fetch_handler.Liveness, interval_s=0.01)
+        fetch_handler, "Keepalive", functools.partial(fetch_handler.Keepalive, interval_s=0.01)
     )
     tier.is_slow, asked = True, len(tier.requests)
     with concurrent.futures.ThreadPoolExecutor() as threads:

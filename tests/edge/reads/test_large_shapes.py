@@ -378,7 +378,7 @@ def test_many_refs_are_loaded_as_a_long_read_and_sent_in_parts(api, client, tmp_
     monkeypatch.setattr("quorepo.rpc.edge.reads.reads._RENEWED_AT_ONCE_MAX", 100)
     monkeypatch.setattr(reply, "_PART_BYTES", 1000)
     for module in (reply, smart_http):
-        monkeypatch.setattr(module, "WRITTEN_AT_ONCE_BYTES_MAX", 1000)
+        monkeypatch.setattr(module, "SINGLE_WRITE_BYTES_MAX", 1000)
     long_reads = node.edge.base.metrics.queries.labels("long_read", "edge")._value
     before = long_reads.get()
 

@@ -17,7 +17,7 @@ from support.ssh import make_key, with_key
 from support.waiting import eventually
 
 import quorepo
-from quorepo.rpc.edge.request.phases import Ended, Phase, Phases, current_phases
+from quorepo.rpc.edge.request.phases import Phase, Phases, RequestSummary, current_phases
 from quorepo.rpc.edge.request.timings import Timings
 from quorepo.rpc.edge.writes.transaction_gate import _turn
 from quorepo.storage.workers.shares import Slots
@@ -211,7 +211,7 @@ def spent(**seconds):
 
 
 def read(action):
-    return Ended(action, "alice", "http", "127.0.0.1", "team/app", "", "ok", "")
+    return RequestSummary(action, "alice", "http", "127.0.0.1", "team/app", "", "ok", "")
 
 
 @pytest.mark.parametrize(

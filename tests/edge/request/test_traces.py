@@ -12,7 +12,7 @@ from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.request.phases import Ended, Phases
+from quorepo.rpc.edge.request.phases import Phases, RequestSummary
 from quorepo.rpc.edge.request.traces import open_traces
 from quorepo.v1 import repository_pb2
 
@@ -21,7 +21,7 @@ pytest.importorskip("opentelemetry.sdk", reason="the extra otel is not installed
 from support.otlp import CALLER_ID, TRACE_ID, TRACEPARENT, attributes, receiving
 
 KEY = "the-key-of-the-receiver"
-ENDED = Ended("fetch", "alice", "http", "127.0.0.1", "team/\udcff", "", "ok", "")
+ENDED = RequestSummary("fetch", "alice", "http", "127.0.0.1", "team/\udcff", "", "ok", "")
 
 
 @contextlib.contextmanager

@@ -401,13 +401,13 @@ class Methods(grpc.GenericRpcHandler):
             if identity.warning and via == "grpc" and WARNING_HEADER in metadata:
                 await send_headers(context, [(WARNING_HEADER, identity.warning)])
                 # No request context exists yet that would notice a revocation during the send.
-                identity = self._logins.again(identity)
+                identity = self._logins.revalidate(identity)
 
             if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # This node is cut off, and may have missed a revocation. The write could wait
                 # until the partition ends, and then succeed with the revoked credential.
                 await self._states.confirm_directory(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                identity = self._logins.again(identity)
+                identity = self._logins.revalidate(identity)
         except Unauthenticated as error:
             self._refused_logins.report_error(via, self._client(context), "", error, bool(text))
             raise
@@ -441,7 +441,7 @@ class Methods(grpc.GenericRpcHandler):
 
         # A web page has no token, so it asks the other nodes for their activity with a ticket.
         if facts.name == GET_ACTIVITY and header.startswith(SIGN_IN_SCHEME):
-            return await self._cookies.ticket_holder(header.removeprefix(SIGN_IN_SCHEME))
+            return await self._cookies.authenticate_ticket(header.removeprefix(SIGN_IN_SCHEME))
 
         return await self._logins.by_header(authorization, lambda: self._guests_path(request))
 

@@ -197,7 +197,7 @@ class GrpcServer:
         def interval_s() -> float:
             return _READY_POLL_INTERVAL_S if known else _UNREADY_POLL_INTERVAL_S
 
-        return BackgroundJob("readiness", step, interval_s, starts_at_once=True)
+        return BackgroundJob("readiness", step, interval_s, starts_immediately=True)
 
     async def _set_readiness(self, *, ready: bool) -> None:
         for service in ("", READINESS):

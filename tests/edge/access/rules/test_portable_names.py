@@ -18,7 +18,7 @@ def _each_way(request, monkeypatch):
     if request.param != "all names":
         monkeypatch.setattr(portable_names, "_READ_PER_NAME_MAX", 1)
     if request.param == "search in a thread":
-        monkeypatch.setattr(portable_names, "_STEPS_AT_ONCE_MAX", 0)
+        monkeypatch.setattr(portable_names, "_STEPS_INLINE_MAX", 0)
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_a_failed_check_does_not_fail_the_push(api, warning, monkeypatch):
     def fail(*_arguments):
         raise Unavailable("no state")
 
-    monkeypatch.setattr(portable_names, "_NEW_AT_ONCE_MAX", 0)
+    monkeypatch.setattr(portable_names, "_NEW_INLINE_MAX", 0)
     monkeypatch.setattr(portable_names, "_stored_names", fail)
     assert f"failed: {Unavailable.reason}" in warning("main:refs/heads/new")
 

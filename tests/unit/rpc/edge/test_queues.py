@@ -26,7 +26,7 @@ def callbacks(metrics):
 
 def rules(metrics):
     slots = walk_slots(1, metrics)
-    return lambda: transaction_gate._turn(slots.mine("ci")), 1
+    return lambda: transaction_gate._turn(slots.for_caller("ci")), 1
 
 
 def queries(metrics):

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorepo.rpc.edge.request.reply import Bytes, Liveness
+from quorepo.rpc.edge.request.reply import Bytes, Keepalive
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import LimitExceeded, Unavailable
 
@@ -40,21 +40,21 @@ class Recorder:
 
 async def test_a_silent_answer_sends_keepalives() -> None:
     reply = Recorder()
-    async with Liveness(reply, KEEPALIVE, interval_s=0.01):
+    async with Keepalive(reply, KEEPALIVE, interval_s=0.01):
         await asyncio.wait_for(reply.arrived.wait(), 5)
     assert reply.written[0] == KEEPALIVE
 
 
 async def test_work_that_is_over_at_once_sends_nothing() -> None:
     reply = Recorder()
-    async with Liveness(reply, KEEPALIVE) as alive:
+    async with Keepalive(reply, KEEPALIVE) as alive:
         alive.say(b"progress")
     assert reply.written == []
 
 
 async def test_progress_goes_out_in_order_and_bounded() -> None:
     reply = Recorder()
-    async with Liveness(reply, KEEPALIVE, interval_s=0.01) as alive:
+    async with Keepalive(reply, KEEPALIVE, interval_s=0.01) as alive:
         for number in range(100):
             alive.say(b"%d " % number)
         await asyncio.wait_for(reply.arrived.wait(), 5)
@@ -63,7 +63,7 @@ async def test_progress_goes_out_in_order_and_bounded() -> None:
 
 async def test_a_client_without_a_band_hears_nothing() -> None:
     reply = Recorder()
-    async with Liveness(reply, b"", interval_s=0.001) as alive:
+    async with Keepalive(reply, b"", interval_s=0.001) as alive:
         alive.say(b"progress")
         await asyncio.sleep(0.02)
     assert reply.written == []
@@ -72,7 +72,7 @@ async def test_a_client_without_a_band_hears_nothing() -> None:
 async def test_a_client_that_is_gone_does_not_break_the_work() -> None:
     reply = Recorder()
     reply.gone = True
-    async with Liveness(reply, KEEPALIVE, interval_s=0.001):
+    async with Keepalive(reply, KEEPALIVE, interval_s=0.001):
         await asyncio.sleep(0.02)
 
 
@@ -80,7 +80,7 @@ async def test_cancelling_the_work_ends_the_keepalives() -> None:
     reply = Recorder()
 
     async def work() -> None:
-        async with Liveness(reply, KEEPALIVE, interval_s=0.001):
+        async with Keepalive(reply, KEEPALIVE, interval_s=0.001):
             await asyncio.Event().wait()
 
     task = asyncio.create_task(work())

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from quorepo.rpc.edge.request.failures import exit_at_once
+from quorepo.rpc.edge.request.failures import exit_immediately
 from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.processes.process import PARENT_VARIABLE, run_process
 
@@ -94,6 +94,6 @@ def test_a_fatal_error_in_an_edge_is_logged_and_gives_the_exit_code(
 ) -> None:
     codes: list[int] = []
     monkeypatch.setattr("os._exit", codes.append)
-    exit_at_once(FatalError("the disk failed", exit_code=FatalError.EXIT_IO_ERROR))
+    exit_immediately(FatalError("the disk failed", exit_code=FatalError.EXIT_IO_ERROR))
     assert codes == [FatalError.EXIT_IO_ERROR]
     assert "the disk failed" in caplog.text

@@ -16,7 +16,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.audit.audit_entries import Query
 from quorepo.rpc.edge.audit.history_entries import scan_changes
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
@@ -45,7 +45,7 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         guard: Guard,
         peers: PeerChannels,
         states: States,
-        trail: Trail,
+        trail: AuditTrail,
         visible_refs: VisibleRefs,
         node: NodeSection,
     ) -> None:
@@ -120,14 +120,14 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
         node = AuditNode(name=self._node.name)
         problems = [trail.problem]
         node.answered = node.name not in page.silent
-        for name, tally in trail.tallies.items():
-            if tally.kind in page.kinds:
+        for name, counter in trail.counters.items():
+            if counter.kind in page.kinds:
                 try:
-                    found = await asyncio.to_thread(tally.files.scan, node.name, query)
+                    found = await asyncio.to_thread(counter.files.scan, node.name, query)
                 except OSError as error:
                     problems.append(f"its {name} cannot be read: {error.strerror}")
                     continue
-                page.add(found.page, tally.kind, node.name)
+                page.add(found.page, counter.kind, node.name)
                 if found.oldest_ms is not None:
                     node.kept_since[name].FromMilliseconds(found.oldest_ms)
                 problems += [f"audit/{file} has unreadable records" for file in found.unreadable]

@@ -34,7 +34,7 @@ from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.request_context import required_request, user_served
 from quorepo.rpc.edge.request.rights import Resource
-from quorepo.rpc.edge.request.slots import OwnSlots
+from quorepo.rpc.edge.request.slots import PerCallerSlots
 from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.storage.processes.logs import fields
@@ -75,7 +75,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         # Each watcher may have its own connection, and pushes need descriptors too.
         self._at_most = min(api.watchers_max, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._watchers = Shares(self._at_most)
-        self._turns = OwnSlots(lambda: asyncio.Semaphore(_READS_PER_USER))
+        self._turns = PerCallerSlots(lambda: asyncio.Semaphore(_READS_PER_USER))
         self._admission = WatchAdmission()
         self._pace = WatchPace()
         metrics.watchers.set_function(lambda: self._watchers.taken)
@@ -125,7 +125,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             ctx.counters.clear()  # a watch reads no pack, and would keep merged ones for ever
         user = user_of(user_served())
         crowd = SharedWatchResources(
-            self._feed.shared_reads, self._turns.mine(user), self._pace.of(user)
+            self._feed.shared_reads, self._turns.for_caller(user), self._pace.of(user)
         )
         stream = self._new_stream(request, only, lambda: ctx.identity, crowd)
         await stream.begin()
@@ -167,7 +167,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                                 next_step="resume on another node",
                             )
                         if not request.repository:  # its topics depend on its rights
-                            ctx.identity = self._guard.again(ctx.identity, 0)
+                            ctx.identity = self._guard.revalidate(ctx.identity, 0)
                         feed.skip(watcher)
                         yield stream.progress()
                         said = now()

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
 )
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
+from quorepo.rpc.edge.writes.server_commits import Operations, PreparedUpdate, UpdateResult
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -100,7 +100,7 @@ class MergeCalls:
         source = request.source or request.foreign.revision
         message = request.message or b"Merge %b into %b" % (source, short)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             theirs = await self._steps.commit(view, request.source)
             ours = await self._start(view, branch, request.destination)
             text = message if message.endswith(b"\n") else message + b"\n"
@@ -194,7 +194,7 @@ class MergeCalls:
         branch = self._steps.destination(request)
         committer = self._steps.person(request.committer, "committer")
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             onto = await self._steps.commit(view, request.onto)
             upstream = (
                 await self._steps.commit(view, request.upstream) if request.upstream else onto
@@ -226,10 +226,10 @@ class MergeCalls:
 
     async def _pick(
         self, request: Any, context: Context, author: bytes, committer: bytes, *, revert: bool
-    ) -> Done:
+    ) -> UpdateResult:
         branch = self._steps.destination(request, takes_resolutions=True)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             commit = await self._steps.commit(view, request.commit)
             ours = await self._start(view, branch, request.destination)
             spec = merging.Pick(
@@ -259,7 +259,7 @@ class MergeCalls:
         spec: merging.Merge | merging.Pick | merging.Rebase,
         request: Any,
         other: bytes,
-    ) -> Built:
+    ) -> PreparedUpdate:
         """Runs an operation that combines `spec.ours` with the commit `other`."""
         actual = view.refs.get(branch)
         wanted = expected_value(view, branch, actual, request.expected)
@@ -267,7 +267,7 @@ class MergeCalls:
         made = await self._steps.make(view, branch, spec, keeps)
         if made.oid == actual == spec.ours:
             raise _UpToDate(made.oid, revision_message(view))
-        return Built.of(made, wanted, [spec.ours, other])
+        return PreparedUpdate.of(made, wanted, [spec.ours, other])
 
     async def _start(self, view: RepositoryView, ref: bytes, destination: PB.Destination) -> bytes:
         """The commit that an operation builds on."""

@@ -37,7 +37,7 @@ from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
-from quorepo.rpc.edge.writes.server_commits import Built, Operations
+from quorepo.rpc.edge.writes.server_commits import Operations, PreparedUpdate
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -152,7 +152,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     no_space = error
                     await incoming.discard(limits.push_bytes_max)  # completes the request's digest
 
-                async def build(view: RepositoryView) -> Built:
+                async def build(view: RepositoryView) -> PreparedUpdate:
                     if no_space is not None:
                         raise no_space
                     tip = view.refs.get(branch)
@@ -161,7 +161,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     keeps = value_to_keep(view, branch, header)
                     made = await self._steps.make(view, branch, files, keeps)
                     made.answer["created"] = tip is None
-                    return Built.of(made, expected_value(view, branch, tip, header.expected))
+                    return PreparedUpdate.of(
+                        made, expected_value(view, branch, tip, header.expected)
+                    )
 
                 done = await self._steps.run(
                     header, branch, build, header.expected, context, confirmed
@@ -181,9 +183,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Points a new branch to an existing commit."""
         branch = self._steps.branch(request.branch, is_new=True)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             oid = await self._steps.commit(view, request.start)
-            return Built(oid, None, {"oid": oid.hex()})
+            return PreparedUpdate(oid, None, {"oid": oid.hex()})
 
         done = await self._steps.change(request, branch, build, context)
         return PB.CreateBranchResponse(
@@ -197,7 +199,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Deletes a branch, unless HEAD points to it."""
         branch = self._steps.branch(request.branch)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             if branch == view.head:
                 raise Rejected(
                     f"{_text(branch)!r} is the default branch and can't be deleted",
@@ -219,15 +221,15 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         tagger = self._steps.person(request.tagger, "tagger") if request.message else b""
         message = _message(request.message)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             seen = self._visible_refs.shown_to(caller(), view)
             target = await self._history.read(
                 seen, lambda history: resolve(history, seen, request.target), small=True
             )
             if not message:
-                return Built(target, None, {"oid": target.hex(), "target": target.hex()})
+                return PreparedUpdate(target, None, {"oid": target.hex(), "target": target.hex()})
             annotated = MakeTag(target, tag.removeprefix(_TAGS), tagger, message)
-            return Built.of(await self._steps.make(view, tag, annotated), None)
+            return PreparedUpdate.of(await self._steps.make(view, tag, annotated), None)
 
         done = await self._steps.change(request, tag, build, context)
         return PB.CreateTagResponse(
@@ -243,7 +245,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Deletes a tag's ref. A tag object stays until a prune."""
         tag = ref_name(request.tag, _TAGS, self._limits)
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             return _deletion(view, tag, request.expected)
 
         done = await self._steps.change(request, tag, build, context, request.expected)
@@ -260,14 +262,16 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         ref = ref_name(request.name, prefix, self._limits, is_new=True)
         request.foreign.SetInParent()  # so that an absent one is refused like an empty one
 
-        async def build(view: RepositoryView) -> Built:
+        async def build(view: RepositoryView) -> PreparedUpdate:
             assert view.foreign is not None
             wanted = expected_value(view, ref, view.refs.get(ref), request.expected)
             is_branch = ref.startswith(b"refs/heads/")
             oid = await self._steps.commit(view, b"") if is_branch else view.foreign.oid
             is_free = request.force or request.expected.oid
             keeps = wanted if (is_branch or ref.startswith(_TAGS)) and not is_free else None
-            return Built.of(await self._steps.make(view, ref, Fetch(oid), keeps), wanted, [oid])
+            return PreparedUpdate.of(
+                await self._steps.make(view, ref, Fetch(oid), keeps), wanted, [oid]
+            )
 
         done = await self._steps.change(request, ref, build, context, request.expected)
         return PB.FetchRefResponse(
@@ -346,11 +350,11 @@ def _message(message: bytes) -> bytes:
     return message if not message or message.endswith(b"\n") else message + b"\n"
 
 
-def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> Built:
+def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> PreparedUpdate:
     actual = view.refs.get(ref)
     if actual is None:
         raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist", missing="ref")
-    return Built(None, expected_value(view, ref, actual, expected), {"oid": actual.hex()})
+    return PreparedUpdate(None, expected_value(view, ref, actual, expected), {"oid": actual.hex()})
 
 
 def _text(name: bytes) -> str:

@@ -35,7 +35,7 @@ from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
-from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
+from quorepo.rpc.edge.writes.server_commits import Operations, PreparedUpdate, UpdateResult
 from quorepo.rpc.edge.writes.verification import MissingLfsOption
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
@@ -52,7 +52,7 @@ from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2
 PB = operation_pb2
 _OFFSET_MINUTES_MAX = 14 * 60
 _YEAR_10000_S = 253_402_300_800
-_Build = Callable[[RepositoryView], Awaitable[Built]]
+_Build = Callable[[RepositoryView], Awaitable[PreparedUpdate]]
 
 
 class OperationSteps:
@@ -114,10 +114,10 @@ class OperationSteps:
     async def change(
         self, request: Any, ref: bytes, build: _Build, context: Context,
         expected: PB.BranchExpectation | None = None,
-    ) -> Done:  # fmt: skip
+    ) -> UpdateResult:  # fmt: skip
         """Authorizes the write, builds the ref's new value with `build`, and commits the update."""
 
-        async def joined(view: RepositoryView) -> Built:
+        async def joined(view: RepositoryView) -> PreparedUpdate:
             """Opens the source late, so a retry gets its stored result even if that is gone."""
             view = await self._foreign.join(context, view, request)
             built = dataclasses.replace(await build(view), object_format=view.object_format)
@@ -132,7 +132,9 @@ class OperationSteps:
                 request, ref, joined, wanted, context, confirmed, is_long=has_foreign(request)
             )
 
-    async def _with_trust(self, view: RepositoryView, request: Any, built: Built) -> Built:
+    async def _with_trust(
+        self, view: RepositoryView, request: Any, built: PreparedUpdate
+    ) -> PreparedUpdate:
         """Tells the gate which of an operation's commits the caller does not vouch for."""
         source_id = view.foreign.source.repository_id if view.foreign else view.repository_id
         if view.foreign and source_id == view.row.forked_from:
@@ -152,17 +154,17 @@ class OperationSteps:
         self, request: Any, ref: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
         *, is_long: bool = False,
-    ) -> Done:  # fmt: skip
+    ) -> UpdateResult:  # fmt: skip
         """Builds and commits a ref update that is already authorized, and raises an error if it is
         refused.
         """
 
-        async def with_options(view: RepositoryView) -> Built:
+        async def with_options(view: RepositoryView) -> PreparedUpdate:
             option = _missing_lfs_option(request)
             return dataclasses.replace(await build(view), missing_lfs_option=option)
 
         self._visible_refs.check_not_hidden(caller(), [ref])
-        done: Done = await self._operations.run(
+        done: UpdateResult = await self._operations.run(
             normalize_path(request.repository),
             ref,
             self._origins.of(request),
@@ -247,7 +249,7 @@ def _missing_lfs_option(request: Any) -> MissingLfsOption:
     return "set" if request.allow_missing_lfs else "unset"
 
 
-def _raise_refusal(done: Done) -> None:
+def _raise_refusal(done: UpdateResult) -> None:
     (verdict,) = done.result.refs
     if verdict.status == log_pb2.REF_STATUS_STALE:
         raise _mismatch(verdict.name, done.change.expected, verdict.actual_old_oid)

@@ -351,7 +351,7 @@ class RefUpdates:
             origin=origin,
             verify=verify,
             timeout_s=timeout_s,
-            walks=self._walks.mine(),
+            walks=self._walks.for_caller(),
         )
         if not request.message.allow_partial:
             raise_refusal(changes, result.refs)

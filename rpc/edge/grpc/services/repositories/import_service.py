@@ -35,7 +35,7 @@ from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
-from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.rpc.edge.writes.new_repositories import Content, CreatedRepository, NewRepositories
 from quorepo.rpc.edge.writes.server_commits import ALLOW_MISSING_LEVEL
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
@@ -108,12 +108,12 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         path = await self._authorized_target(header.path)
         origin = self._origins.of(header)
         with self._new.recording_outcome("bundle", path) as log_fields:
-            made = await self._new.made_before(path, origin)
+            made = await self._new.created_earlier(path, origin)
             on_bytes = self._metrics.bytes_received.labels("bundle").inc
             incoming = Incoming(request.chunks(), self._limits.request_idle_s, on_bytes)
             if made is not None:  # only its last message tells a retry from another bundle
                 await incoming.discard(self._limits.push_bytes_max)
-                made = await self._new.made_before(path, origin) or made
+                made = await self._new.created_earlier(path, origin) or made
             else:
                 self._new.check_space()
                 # Below that level, the caller could not ask for an exception.
@@ -139,7 +139,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
 
     async def _from_bundle(
         self, path: str, origin: Origin, incoming: Incoming, *, refuses_pointers: bool
-    ) -> Made:
+    ) -> CreatedRepository:
         limits = self._limits
         parser = BundleHeaderParser(
             refs_max=limits.refs_per_push_max, ref_name_bytes_max=limits.ref_name_bytes_max

@@ -95,7 +95,7 @@ class DeletionCalls:
         if key is None:  # this node may know of the freed path before the deletion
             await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         if earlier := await results.applied(origin, Step.DELETE):
-            await self._retries.check_answer(origin, earlier[0].repository_id)
+            await self._retries.check_stored_result(origin, earlier[0].repository_id)
             return _deleted(earlier[0].result.repository)
         if key is None:
             await self._repositories.reservations.free_leftover(path, origin)

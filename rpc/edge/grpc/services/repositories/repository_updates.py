@@ -209,7 +209,7 @@ class UpdateCalls:
             raise RepositoryNotFound(path) from None
 
         # For a request id that was used before, apply returns that earlier request's result.
-        await self._retries.check_answer(origin, result.path.repository_id)
+        await self._retries.check_stored_result(origin, result.path.repository_id)
         if result.path.path != new_path:
             raise Rejected("the request id belongs to another rename", unchanged=True)
 

@@ -41,7 +41,7 @@ async def test_nobody_is_signed_in_while_the_cluster_has_no_key(node, cookies, a
     with pytest.raises(Unavailable):
         await cookies.sealed(admin)
     with pytest.raises(Unauthenticated):
-        await cookies.ticket_holder("anything")
+        await cookies.authenticate_ticket("anything")
     assert await cookies.names() == []
 
 

@@ -123,7 +123,7 @@ async def test_a_token_that_was_revoked_on_another_node_is_refused_at_once(node,
     with node.overdue():
         assert await status(logins.by_header(f"Bearer {LONG}")) == 401
     with pytest.raises(Unauthenticated):
-        logins.again(identity)
+        logins.revalidate(identity)
 
 
 async def test_the_first_user_of_a_cluster_logs_in_on_a_node_that_lags(new_node, logins):
@@ -154,13 +154,13 @@ async def test_a_node_without_a_majority_does_not_call_a_token_of_ours_wrong(nod
 
 async def test_only_the_first_use_of_a_day_is_recorded(node, logins):
     identity = node.user()
-    logins.again(identity)
+    logins.revalidate(identity)
     assert logins.used == {identity.proof.value}
 
     logins.used.clear()
     node.core.ahead_ms = 60_000  # so midnight cannot fall between the record and the next use
     node.change_access(note_use={"digests": [identity.proof.value]})
-    logins.again(identity)
+    logins.revalidate(identity)
     assert not logins.used
 
 
@@ -242,7 +242,7 @@ async def test_a_minted_token_does_not_pass_to_the_next_owner_of_its_makers_toke
 
 def test_a_guest_cannot_mint(logins):
     with pytest.raises(PermissionDenied):
-        logins.as_maker(GUEST)
+        logins.inherited_claims(GUEST)
 
 
 # ---- login callbacks

@@ -12,7 +12,7 @@ from support.issuers import KEYS, pem
 from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.edge.access.signed_tokens import (
     AccessClaims,
-    Minted,
+    MintedClaims,
     RefusedToken,
     cached_by_token,
     check_minted,
@@ -55,7 +55,7 @@ def test_only_write_includes_read():
 def test_a_token_limited_to_refs_is_valid_with_the_key_of_each_release():
     key = b"k" * 32
     claims = {"iss": "quorepo", "sub": "ada", "exp": 1, "maker": "ada", "maker_id": "0" * 16}
-    limited = Minted(reach=[{"refs": []}], **claims)
+    limited = MintedClaims(reach=[{"refs": []}], **claims)
     former_key = hmac.digest(key, b"quorepo tokens limited to refs", "sha256")  # up to 0.14.0
 
     for token in sign(limited, key), sign(limited, former_key):

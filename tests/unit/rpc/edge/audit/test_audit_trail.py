@@ -8,7 +8,7 @@ import pytest
 
 from quorepo.rpc.edge.audit import trail_files
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query
-from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.audit.trail_files import FileSet
 from quorepo.storage.disk.disk_space import DiskReserve
 
@@ -23,7 +23,7 @@ def at(*times):
 
 
 def trail_in(folder, bytes_max=200_000, reserve_bytes=0):
-    return Trail(folder / "audit", bytes_max, DiskReserve(folder, reserve_bytes), lambda: 1)
+    return AuditTrail(folder / "audit", bytes_max, DiskReserve(folder, reserve_bytes), lambda: 1)
 
 
 def test_a_line_torn_anywhere_costs_only_that_line(tmp_path):
@@ -121,9 +121,9 @@ def test_nothing_is_appended_to_a_file_that_ends_in_a_bad_block(tmp_path, monkey
 async def test_floods_leave_the_refusals_of_other_users(tmp_path):
     trail = trail_in(tmp_path)
     trail.refusals.count(Entry(user="ada", action="before"), "ada")
-    for tally in trail.tallies.values():
+    for counter in trail.counters.values():
         for number in range(5000):
-            tally.count(Entry(user=f"flood:{number}", action="fetch"), "flood")
+            counter.count(Entry(user=f"flood:{number}", action="fetch"), "flood")
         await trail.write()
     first, *flood = kept(trail.refusals.files)
     assert (first.user, flood[-1].action, sum(e.count for e in flood)) == ("ada", "left out", 5000)

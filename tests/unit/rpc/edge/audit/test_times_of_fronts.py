@@ -1,12 +1,12 @@
 """A request that a front reports later keeps its time, and the audit's files stay in order."""
 
 from quorepo.rpc.edge.audit.audit_entries import Entry
-from quorepo.rpc.edge.audit.trail import Tally
+from quorepo.rpc.edge.audit.trail import AuditCounter
 
 
 def test_a_fronts_request_keeps_its_time_unless_a_later_batch_was_written():
     now_ms = 0
-    front, edge = (Tally("read", None, 10, lambda: now_ms) for _ in range(2))
+    front, edge = (AuditCounter("read", None, 10, lambda: now_ms) for _ in range(2))
     reported = []
     front.forward = lambda *counted: reported.append(counted)
 

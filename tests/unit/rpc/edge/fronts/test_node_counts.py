@@ -53,7 +53,7 @@ async def test_the_bodies_of_other_processes_count_against_a_large_request(rows,
 
         return await uploads.Incoming(chunks(), 60, int).read_all(32 * MIB, "limit")
 
-    monkeypatch.setattr(uploads.Bodies, "counts", rows[0])
+    monkeypatch.setattr(uploads.BodyMemory, "counts", rows[0])
     rows[1].add(BODY_BYTES, 254 * MIB)
     assert len(await read()) == 2 * MIB
     rows[2].add(BODY_BYTES, 1)

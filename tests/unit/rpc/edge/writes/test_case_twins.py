@@ -9,7 +9,7 @@ import pytest
 
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns
 from quorepo.rpc.edge.access.ref_rules import RefRule
-from quorepo.rpc.edge.writes.case_twins import CaseTwins, SearchTooLarge, TwinSearch
+from quorepo.rpc.edge.writes.case_twins import CaseCollisions, CaseVariantSearch, SearchTooLarge
 from quorepo.storage.operations.portable_refs import unportable_warning
 
 
@@ -35,8 +35,8 @@ def first_among(existing, lookups=None):
 
 def rival(name, existing, protecting, *, hidden=(), lookups=None):
     first_ref = first_among(existing, lookups)
-    twins = CaseTwins(first_ref, [branch(name)], branch("main"), [protecting])
-    found = twins.escaped(branch(name), lambda one: one not in map(branch, hidden))
+    twins = CaseCollisions(first_ref, [branch(name)], branch("main"), [protecting])
+    found = twins.protected_collision(branch(name), lambda one: one not in map(branch, hidden))
     return found and found[0].removeprefix(branch("")).decode("utf-8", "surrogateescape")
 
 
@@ -122,7 +122,7 @@ def test_the_search_finds_what_a_comparison_with_all_names_finds():
 
     for _ in range(300):
         new, *others = names = [name() for _ in range(12)]
-        beside = TwinSearch(first_among(names)).refs_beside(branch(new))
+        beside = CaseVariantSearch(first_among(names)).case_variants(branch(new))
         found = unportable_warning([branch(new)], beside)
         expected = unportable_warning([branch(new)], map(branch, others))
         assert ("differs" in found) == ("differs" in expected), names
@@ -131,6 +131,6 @@ def test_the_search_finds_what_a_comparison_with_all_names_finds():
 def test_a_new_branch_among_many_needs_few_lookups():
     names = [f"agent/{agent}/task-{n}" for agent in range(32) for n in range(3000)]
     lookups = []
-    search = TwinSearch(first_among([*names, "agent/17/Task-2999"], lookups))
-    assert [*search.refs_beside(branch("agent/17/task-2999"))] == [branch("agent/17/Task-2999")]
+    search = CaseVariantSearch(first_among([*names, "agent/17/Task-2999"], lookups))
+    assert [*search.case_variants(branch("agent/17/task-2999"))] == [branch("agent/17/Task-2999")]
     assert len(lookups) < 30

@@ -370,7 +370,7 @@ async def test_a_refusals_request_for_space_is_not_replaced_by_a_routine_one(che
     view = await app.view()
 
     def after(cause):
-        checker.note_full(view, cause)
+        checker.request_pack_merge(view, cause)
         return checker.full[view.repository_id].cause
 
     causes = ["bases", "limit", "bases", "quota"]

@@ -12,7 +12,7 @@ from support.proposals import Commit, check, proposed, refused, store
 from support.state.state_log import pack as pretended_pack
 
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
-from quorepo.rpc.edge.callbacks.callback_sender import Answer
+from quorepo.rpc.edge.callbacks.callback_sender import CallbackResponse
 from quorepo.rpc.edge.callbacks.records import record_of
 from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.request.origin import Origin
@@ -75,7 +75,7 @@ def callback(node):
         [reader] = node.edge.replica.previews.readers.values()
         callback.pack_counts.append(len((await reader.preview.view()).pack_rows))
         callback.refs += [(ref["name"].encode(), ref["old"], ref["new"]) for ref in payload["refs"]]
-        return Answer(allow=callback.allows)
+        return CallbackResponse(allow=callback.allows)
 
     node.edge.external.sender.ask = ask
     node.policy(CALLBACK, "team/", "", record_of(Callback(), "secret"))
