@@ -140,18 +140,18 @@ def evict_after_every_request(edge: Edge, tier: FakeTier) -> None:
                 if lease is not None and lease.jobs:
                     continue
                 used.remove(repository_id)
-                edge.replica.loads.give_up(tier.layout.group, repository_id)
+                edge.replica.loads.expire_pin(tier.layout.group, repository_id)
                 readers = edge.replica.loads._lfs_readers.values()
                 tier.take_away(repository_id, {oid.hex() for _, oids in readers for oid in oids})
             edge.replica.reads.close_removed_packs()
 
-    def is_leased(repository: PackSetDescription) -> bool:
+    def is_pinned(repository: PackSetDescription) -> bool:
         """Loads for a test that looks into a view's packs itself."""
         if threading.current_thread() is threading.main_thread():
             asyncio.run_coroutine_threadsafe(edge.replica.loads.need(repository), loop).result()
-        return Loads.is_leased(edge.replica.loads, repository)
+        return Loads.is_pinned(edge.replica.loads, repository)
 
     loop = asyncio.get_running_loop()
-    edge.replica.loads.is_leased = is_leased  # type: ignore[method-assign]
+    edge.replica.loads.is_pinned = is_pinned  # type: ignore[method-assign]
     edge.replica.loads.is_on = True
     edge.access.guard.contexts = Contexts()

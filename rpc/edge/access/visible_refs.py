@@ -85,8 +85,8 @@ class _Visible(DerivedView):
         return b"" if is_hidden(head, self._without) else head
 
     @property
-    def knows_refs(self) -> bool:
-        return self._whole.knows_refs and self._whole.knows_git_view
+    def has_cached_refs(self) -> bool:
+        return self._whole.has_cached_refs and self._whole.has_cached_git_view
 
     def refs_view(self) -> RefsView:
         return self._whole.git_view()

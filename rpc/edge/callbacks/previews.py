@@ -125,7 +125,7 @@ class Preview:
         real = self._real
         reads = self._previews.reads
         if real is not None:
-            real.require_lease()
+            real.require_pinned()
         self._folder.mkdir(mode=0o700)
 
         if real is None:
@@ -157,7 +157,7 @@ class Preview:
         elif real is not None:  # the callbacks of a new path see as much as a fork there would
             row = dataclasses.replace(row, forked_from=real.repository_id)
 
-        view = reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
+        view = reads.synthetic_view(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
         view.history_id = history_id
         view.is_preview = True
 

@@ -248,7 +248,7 @@ class EventStream:
             return query(storage, limit), group_cut(storage)[0]
 
         few = min(limit, _FEW_ROWS)
-        found = self._reads.states.nonblocking.ask_together(GROUP_STORAGE, partial(read, few))
+        found = self._reads.states.nonblocking.ask_in_transaction(GROUP_STORAGE, partial(read, few))
         if found is not None and count_of(found[0]) < few:
             return found
         return await self._in_thread(partial(self._storage.read, partial(read, limit)))

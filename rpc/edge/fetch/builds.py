@@ -1,6 +1,6 @@
 """Runs the worker jobs of fetches, and builds each pack once for the whole node.
 
-A front has no workers and no cached packs. So fetches use the interfaces `Builds` and `Claim`,
+A front has no workers and no cached packs. So fetches use the interfaces `Builds` and `PackPin`,
 which a front implements by calling the edge.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, ResponsePack
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -44,16 +44,16 @@ class PackSource(NamedTuple):
         return cls(view.describe(), view.object_format, size)
 
 
-class Claim(Protocol):
+class PackPin(Protocol):
     """A request's pin on one entry of the pack cache, which protects it from LRU eviction."""
 
-    answer: Answer | None
+    answer: ResponsePack | None
     source: str  # hit, shared or built
 
     async def check_capacity(self) -> None:
         """Raises Unavailable if all fetch slots are taken and their queue is full."""
 
-    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> ResponsePack:
         """Builds the pack for a fetch, or waits for an identical build that is already running."""
 
     async def narrow(self) -> None:
@@ -76,9 +76,9 @@ class Builds(Protocol):
     ) -> Negotiation:
         """Finds a fetch's common commits in a worker. `key` is the result's cache key."""
 
-    def claim(
+    def pin(
         self, key: bytes, seen: bytes, packs: Sequence[bytes]
-    ) -> contextlib.AbstractAsyncContextManager[Claim]:
+    ) -> contextlib.AbstractAsyncContextManager[PackPin]:
         """Looks up a fetch's entry in the cache of built packs, and pins it against LRU eviction
         while it is in use.
 
@@ -116,9 +116,9 @@ class EdgeBuilds:
         return await self.run(job, repository)
 
     @contextlib.asynccontextmanager
-    async def claim(
+    async def pin(
         self, key: bytes, seen: bytes, packs: Sequence[bytes]
-    ) -> AsyncIterator[EdgeClaim]:
+    ) -> AsyncIterator[EdgePackPin]:
         """Looks up a fetch's entry in the cache of built packs, and pins it against LRU eviction
         while it is in use.
         """
@@ -126,10 +126,10 @@ class EdgeBuilds:
         if answer is not None and not answer.fits(seen, packs) and self.cache.drop_idle({key}):
             key += seen  # others still get it
         with contextlib.ExitStack() as held:
-            yield EdgeClaim(self, key, seen, held)
+            yield EdgePackPin(self, key, seen, held)
 
 
-class EdgeClaim:
+class EdgePackPin:
     """A fetch's pin on one entry of the cache of built packs, in the edge process, which owns that
     cache.
     """
@@ -154,7 +154,7 @@ class EdgeClaim:
         """Raises Unavailable if all fetch slots are taken and their queue is full."""
         self._builds.slots.check_capacity()
 
-    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> ResponsePack:
         """Builds and caches the pack for a fetch, or waits for an identical build that is already
         running.
         """
@@ -164,7 +164,7 @@ class EdgeClaim:
             job = await prepare(out)
             with builds.metrics.build_seconds.time():
                 work = builds.run(job, packs.repository, notify_all)
-                return await self._cache.within_reserve(disk, out, work)
+                return await self._cache.run_with_space_check(disk, out, work)
 
         async def evict_others() -> None:
             # An answer must leave twice the reserve free, and is hardly larger than the packs.

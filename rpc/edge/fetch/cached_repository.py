@@ -14,7 +14,11 @@ from functools import partial
 from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.fetch.parts import FetchDependencies
-from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
+from quorepo.rpc.edge.fetch.repository import (
+    ClientOptions,
+    ServedRepository,
+    needs_deferred_read_index,
+)
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Cache, NoSpace
 from quorepo.rpc.edge.request.phases import Phase
@@ -73,7 +77,7 @@ class CachedRepository(ServedRepository):
         """
         # No later step gets a read index, so one that the capabilities skipped is due here.
         local = None
-        if not owes_read_index():
+        if not needs_deferred_read_index():
             local = await self._parts.reads.find(path_of(self._path), consistency="local")
 
         if self._cache.stand_in:

@@ -3,7 +3,7 @@
 A key names the objects of a pack (`fetch_keys.py`) and authorizes nothing: the caller must first
 prove that its client may have them.
 
-A cached pack, an `Answer`, consists of byte ranges of stored packs, which cost no space here, and
+A cached `ResponsePack` consists of byte ranges of stored packs, which cost no space here, and
 of a file of its own. That file is unlinked on eviction, even while a request still sends it,
 because that request has it open.
 """
@@ -69,7 +69,7 @@ class CachedPack:
 
 
 @dataclass
-class Answer(CachedPack):
+class ResponsePack(CachedPack):
     """A cached pack for a fetch, which is sent as a list of file ranges and then its trailing
     checksum.
     """
@@ -145,16 +145,16 @@ class FetchCache:
         self._bytes_max = bytes_max
         self._bytes = 0
         # No LRUCache, because an answer that is being sent must stay.
-        self._answers: OrderedDict[bytes, Answer] = OrderedDict()
+        self._answers: OrderedDict[bytes, ResponsePack] = OrderedDict()
         self._users: Counter[bytes] = Counter()  # requests that wait for an answer or send it
         # Answers that can never fit push no others out, and leave with their last user.
         self._oversized: dict[bytes, int] = {}
-        self._builds: SharedCalls[Answer] = SharedCalls()
+        self._builds: SharedCalls[ResponsePack] = SharedCalls()
         self._negotiations = sized_cache(_NEGOTIATED_IDS_MAX, _ids)
         self._negotiating: SharedCalls[Negotiation] = SharedCalls()
 
     @property
-    def answers_held(self) -> int:
+    def pack_count(self) -> int:
         """The number of cached packs."""
         return len(self._answers)
 
@@ -171,7 +171,7 @@ class FetchCache:
         """
         return {answer.file for answer in self._answers.values() if answer.file_bytes}
 
-    def get(self, key: bytes) -> Answer | None:
+    def get(self, key: bytes) -> ResponsePack | None:
         """Returns the cached pack and marks it as recently used; None if there is none."""
         answer = self._answers.get(key)
         if answer is not None:
@@ -211,7 +211,7 @@ class FetchCache:
         listener: Notify,
         reclaim_space: ReclaimSpace | None = None,
         view: bytes = b"",
-    ) -> Answer:
+    ) -> ResponsePack:
         """Returns the cached pack, or calls `build` once for all concurrent requests.
 
         `listener` hears of its progress. A full disk gets `reclaim_space` and a second attempt.
@@ -220,12 +220,12 @@ class FetchCache:
         if (answer := self.get(key)) is not None:
             return answer
 
-        async def call(notify: Notify) -> Answer:
+        async def call(notify: Notify) -> ResponsePack:
             return await self._build(key, object_format, build, notify, reclaim_space, view)
 
         return await self._builds.run(key, call, listener)
 
-    async def within_reserve[T](
+    async def run_with_space_check[T](
         self, disk: DiskReserve, file: Path, work: Coroutine[Any, Any, T]
     ) -> T:
         """Runs `work`, and cancels it if the `file` that it writes leaves too little disk space.
@@ -282,7 +282,7 @@ class FetchCache:
         notify: Notify,
         reclaim_space: ReclaimSpace | None,
         view: bytes,
-    ) -> Answer:
+    ) -> ResponsePack:
         """Builds an answer and caches it. On a full disk, it frees space and tries once more."""
         file = self._files.new()
         try:
@@ -300,7 +300,7 @@ class FetchCache:
 
             # An answer that lies entirely in stored packs has no file.
             has_file = any(path == file for path, _, _ in result.parts)
-            answer = Answer(
+            answer = ResponsePack(
                 pack_bytes=result.pack_bytes,
                 objects=result.objects,
                 parts=result.parts,
@@ -356,7 +356,7 @@ class FetchCache:
             self.drop(key)
         return self._bytes < before
 
-    def _remove(self, answer: Answer) -> None:
+    def _remove(self, answer: ResponsePack) -> None:
         self._bytes -= answer.file_bytes
         if answer.file_bytes:
             answer.file.unlink(missing_ok=True)

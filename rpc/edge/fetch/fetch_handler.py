@@ -18,12 +18,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from quorepo.rpc.edge.fetch.builds import Claim, PackSource
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.builds import PackPin, PackSource
+from quorepo.rpc.edge.fetch.fetch_cache import ResponsePack
 from quorepo.rpc.edge.fetch.fetch_keys import (
-    answer_key,
     is_cheap,
     negotiation_key,
+    pack_key,
     source_digest,
     view_digest,
     weighted_lines,
@@ -196,7 +196,7 @@ class FetchHandler:
             # Packs are replaced now and then; what was negotiated holds for their successors. If
             # the packs are unchanged, the cached answer itself may be damaged.
             view = self._view = await self._reopened()
-            self._parts.reads.loads.give_up(view.group, view.repository_id)
+            self._parts.reads.loads.expire_pin(view.group, view.repository_id)
             seen = await self._parts.reads.states.in_thread(lambda: view_digest(view))
             return await self._send(seen, negotiation)
 
@@ -206,7 +206,7 @@ class FetchHandler:
     async def _load(self) -> None:
         """Loads evicted packs from the tier, with progress. A cached pack needs them, too."""
         loads, request = self._parts.reads.loads, self._request
-        if not loads.is_on or loads.is_leased(repository := self._view.describe()):
+        if not loads.is_on or loads.is_pinned(repository := self._view.describe()):
             return
 
         def preamble() -> bytes:
@@ -228,13 +228,13 @@ class FetchHandler:
         await self._load()
         request, view = self._request, self._view
         key = await self._off_loop(
-            lambda: answer_key(source_digest(view, request), request, negotiation)
+            lambda: pack_key(source_digest(view, request), request, negotiation)
         )
 
-        async with self._parts.builds.claim(key, seen, view.pack_digests) as claim:
-            answer, source = claim.answer, claim.source
+        async with self._parts.builds.pin(key, seen, view.pack_digests) as pin:
+            answer, source = pin.answer, pin.source
             must_build = source == "built"  # it is neither cached nor being built for others
-            pack = self._pack_at_once(negotiation) if must_build else None
+            pack = self._pack_on_loop(negotiation) if must_build else None
             if pack is not None:
                 preamble = self._take_preamble()
                 data = preamble + pack_frames(request, pack) + fetch_epilogue(request)
@@ -242,14 +242,14 @@ class FetchHandler:
                 return await self._send_small(reply, source)
 
             if must_build and not self._answering:
-                await claim.check_capacity()  # a busy node says so in an ERR packet, while it can
+                await pin.check_capacity()  # a busy node says so in an ERR packet, while it can
             self._answering = True
             if answer is None:
                 with self._phase("pack"):
-                    answer = await self._build(claim, negotiation)
+                    answer = await self._build(pin, negotiation)
                     if not answer.fits(seen, view.pack_digests):  # it was begun for another view
-                        await claim.narrow()
-                        answer = await self._build(claim, negotiation)
+                        await pin.narrow()
+                        answer = await self._build(pin, negotiation)
 
             preamble = self._take_preamble()
             used_files = self._parts.reads.used_files
@@ -268,10 +268,10 @@ class FetchHandler:
                 self._parts.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
             except DamagedPack:
                 self._preamble = preamble  # it was not written, and a second attempt needs it
-                await claim.drop()
+                await pin.drop()
                 raise
             except Unavailable:
-                await claim.drop()
+                await pin.drop()
                 raise
         return answer.pack_bytes
 
@@ -285,7 +285,7 @@ class FetchHandler:
             self._parts.small_replies.put((seen, *self._reply_key), reply)
         return reply
 
-    def _pack_at_once(self, negotiation: Negotiation) -> bytes | None:
+    def _pack_on_loop(self, negotiation: Negotiation) -> bytes | None:
         """Builds a small fetch's pack on the event loop; returns None if it needs a worker."""
         request, view = self._request, self._view
         is_plain = not (request.filter or request.deepens or request.client_shallow)
@@ -359,7 +359,7 @@ class FetchHandler:
         since_ms = self._parts.guard.readable_since_ms(ctx.identity, self._view)
         grace_s = self._parts.storage_config.prune_grace_s
         others = set(self._request.wants[:_FORMER_WANTS_MAX])
-        named_after = partial(self._parts.reads.named_before, self._view, others, grace_s)
+        named_after = partial(self._parts.reads.former_tips, self._view, others, grace_s)
         former = await named_after(since_ms)
         if since_ms and not ctx.identity.user and await named_after(0) != former:
             raise _CredentialWanted(
@@ -379,7 +379,7 @@ class FetchHandler:
             return []
         since_ms = self._parts.guard.readable_since_ms(ctx.identity, view)
         grace_s = min(_CHECKOUT_GRACE_S, self._parts.storage_config.prune_grace_s)
-        former = await reads.named_before(view, None, grace_s, since_ms)
+        former = await reads.former_tips(view, None, grace_s, since_ms)
         # An early prune may have taken some.
         return former and await reads.states.in_thread(lambda: existing_oids(view.packs, former))
 
@@ -426,7 +426,7 @@ class FetchHandler:
 
         return await self._parts.reads.states.in_thread(charged)
 
-    async def _build(self, claim: Claim, negotiation: Negotiation) -> Answer:
+    async def _build(self, pin: PackPin, negotiation: Negotiation) -> ResponsePack:
         """Builds the answer, and reports the progress to the client."""
         request, view = self._request, self._view
 
@@ -440,7 +440,7 @@ class FetchHandler:
         async with Keepalive(self._reply, keepalive, before=self._take_preamble) as alive:
             # A worker may wait in the queue, or derive a missing file, before it counts anything.
             alive.say(progress_frames(request, "Enumerating objects: 0\r"))
-            return await claim.build(
+            return await pin.build(
                 PackSource.of(view),
                 lambda out: self._off_loop(lambda: prepare(out)),
                 lambda text: alive.say(progress_frames(request, text)),

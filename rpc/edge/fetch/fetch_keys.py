@@ -86,7 +86,7 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
     return _digest([view.repository_id.encode(), b"%d" % last_repair_ns(view.layout), included])
 
 
-def answer_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
+def pack_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
     """Returns the cache key of the pack for a fetch, from the request, its negotiation and the
     repository's hash `source` (`source_digest`). Only the common haves count.
     """

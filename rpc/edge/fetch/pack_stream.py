@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_cache import ResponsePack
 from quorepo.rpc.edge.fetch.read_ahead import read_ahead
 from quorepo.rpc.edge.request.reply import Bytes, FilePart, FileReply, Reply, too_short, unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
@@ -33,7 +33,7 @@ _SPARE_MAX = 4
 _spare: list[bytearray] = []  # quick writes that have left; of the event loop alone
 
 
-def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes | None:
+def small_reply(request: FetchRequest, answer: ResponsePack, before: bytes) -> bytes | None:
     """Returns the whole response as bytes if the pack is small and has its checksum; else None.
 
     A single write saves more than copying the bytes costs.
@@ -54,7 +54,9 @@ def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes |
     return before + pack_frames(request, pack) + fetch_epilogue(request)
 
 
-async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before: bytes) -> None:
+async def send_pack(
+    reply: Reply, request: FetchRequest, answer: ResponsePack, before: bytes
+) -> None:
     """Streams `before`, the pack in the client's side-band framing, and the closing packet.
 
     Raises:
@@ -120,7 +122,7 @@ async def _write(reply: Reply, data: Bytes) -> bool:
     return has_left
 
 
-def _framed_bytes(request: FetchRequest, answer: Answer) -> int:
+def _framed_bytes(request: FetchRequest, answer: ResponsePack) -> int:
     """The size of what `send_pack` writes after `before`."""
     pieces = []
     for _, start, end in answer.parts:

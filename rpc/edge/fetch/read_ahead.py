@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_cache import ResponsePack
 from quorepo.rpc.edge.request.reply import FilePart
 
 _WINDOW_BYTES = 8 * 1024 * 1024
@@ -22,7 +22,7 @@ _threads = ThreadPoolExecutor(32, "read-ahead")
 
 
 async def read_ahead(
-    answer: Answer, parts: Iterable[FilePart], piece_bytes: int
+    answer: ResponsePack, parts: Iterable[FilePart], piece_bytes: int
 ) -> AsyncIterator[FilePart]:
     """Yields a pack's file ranges in pieces, after a thread has loaded each into the page cache."""
     loop, windows = asyncio.get_running_loop(), _windows(parts, piece_bytes)

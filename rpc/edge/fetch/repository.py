@@ -149,7 +149,7 @@ class ServedRepository(abc.ABC):
         return await opener(present)
 
 
-def owes_read_index() -> bool:
+def needs_deferred_read_index() -> bool:
     """Records a git command on the current connection, and returns whether it must get the read
     index that the capability advertisement skipped.
     """

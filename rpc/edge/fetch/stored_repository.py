@@ -10,7 +10,11 @@ from __future__ import annotations
 from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.fetch.parts import FetchDependencies
-from quorepo.rpc.edge.fetch.repository import ClientOptions, ServedRepository, owes_read_index
+from quorepo.rpc.edge.fetch.repository import (
+    ClientOptions,
+    ServedRepository,
+    needs_deferred_read_index,
+)
 from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, encoded_refs
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Need
@@ -67,7 +71,7 @@ class StoredRepository(ServedRepository):
         """Finds the requested repository in this node's state, and waits for a read index only if
         it is not there.
         """
-        self._owes_read_index = owes_read_index()
+        self._owes_read_index = needs_deferred_read_index()
         local = await self._parts.reads.find(path_of(self._path), consistency="local")
         # This node may lag behind the first push, which decides the object format.
         self._format_may_be_outdated = local is not None and local.row.is_undecided

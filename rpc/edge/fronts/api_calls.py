@@ -1,5 +1,5 @@
-"""Forwards read-only gRPC calls from the edge (`CallSpreader`) to the front processes
-(`PassedCalls`).
+"""Forwards read-only gRPC calls from the edge (`CallForwarder`) to the front processes
+(`ForwardedCalls`).
 
 gRPC's library cannot adopt a connection, and one connection carries all calls of a client. So the
 edge keeps the port, and passes each read on without decoding it. The front authenticates, limits
@@ -24,8 +24,8 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Call, Handlers, LinkClosed
-from quorepo.rpc.edge.fronts.pool import Fronts, JoinedFront
-from quorepo.rpc.edge.fronts.routing import front_methods, knows_caller
+from quorepo.rpc.edge.fronts.pool import ConnectedFront, Fronts
+from quorepo.rpc.edge.fronts.routing import can_authenticate, front_methods
 from quorepo.rpc.edge.grpc.calls.error_status import Context, abort
 from quorepo.rpc.edge.grpc.calls.interceptor import Methods, send_headers, write_message
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -40,7 +40,7 @@ _MESSAGE_BYTES_MIN = 1024  # what a message counts for, so that tiny ones are bo
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class CallSpreader:
+class CallForwarder:
     """Passes the edge's gRPC reads to the fronts.
 
     A read changes nothing, so the edge serves it if a front fails before the first message.
@@ -83,7 +83,7 @@ class CallSpreader:
         return grpc.unary_unary_rpc_method_handler(call)
 
     async def _pass(
-        self, front: JoinedFront, method: Method, request: bytes, context: Context
+        self, front: ConnectedFront, method: Method, request: bytes, context: Context
     ) -> messages.CallPart | None:
         """Runs a call in a front, and sends a stream's messages. Returns the last part of the
         answer, or None if nothing was sent and the edge must serve the call."""
@@ -133,14 +133,14 @@ async def _set_status(context: Context, last: messages.CallPart) -> None:
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class PassedCalls:
+class ForwardedCalls:
     """Serves in a front the gRPC calls that the edge passes on."""
 
     logins: Logins
     methods: Methods
 
     def __post_init__(self) -> None:
-        self._streams: dict[int, _PassedCall] = {}
+        self._streams: dict[int, _ForwardedCall] = {}
         self.handlers: Handlers = {
             messages.RunCall: self._run,
             messages.ContinueCall: self._continue,
@@ -149,10 +149,10 @@ class PassedCalls:
 
     async def _run(self, asked: messages.RunCall, call: Call) -> messages.CallPart | None:
         current_phases.set(())  # the request belongs to this process
-        if not await knows_caller(self.logins, dict(asked.metadata).get("authorization")):
+        if not await can_authenticate(self.logins, dict(asked.metadata).get("authorization")):
             return None
         handler = self.methods.handler(asked.path)
-        passed = _PassedCall(asked)
+        passed = _ForwardedCall(asked)
         if not handler.response_streaming:
             await passed.run(handler)
             return passed.part
@@ -171,7 +171,7 @@ class PassedCalls:
             passed.task.cancel()
 
 
-class _PassedCall:
+class _ForwardedCall:
     """One passed call. The interceptor and the services use it as their gRPC context."""
 
     buffers_writes = True

@@ -13,8 +13,8 @@ import msgspec
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.audit.trail import AuditTrail
-from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgeClaim
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, CachedPack
+from quorepo.rpc.edge.fetch.builds import EdgeBuilds, EdgePackPin
+from quorepo.rpc.edge.fetch.fetch_cache import CachedPack, ResponsePack
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.channels import RelayedStreams
 from quorepo.rpc.edge.fronts.link import Call, Handlers, Link
@@ -47,14 +47,14 @@ class EdgeCalls:
     transfer_slots: TransferSlots
 
     def __post_init__(self) -> None:
-        self._claims: dict[int, EdgeClaim] = {}
+        self._pins: dict[int, EdgePackPin] = {}
         self._channels: dict[int, RelayedStreams] = {}
         self.handlers: Handlers = {
             messages.RunJob: self._run_job,
             messages.RemoveFiles: self._remove_files,
-            messages.ClaimPack: self._claim,
-            messages.BuildClaimed: self._build,
-            messages.UseClaim: self._use_claim,
+            messages.PinPack: self._pin,
+            messages.BuildPinned: self._build,
+            messages.UsePin: self._use_pin,
             messages.TakeSlot: self._take_slot,
             messages.TakeReadSlot: self._take_read_slot,
             messages.CheckKey: self._check_key,
@@ -83,27 +83,27 @@ class EdgeCalls:
         for file in asked.files:
             file.unlink(missing_ok=True)
 
-    async def _claim(self, asked: messages.ClaimPack, call: Call) -> None:
-        async with self.builds.claim(asked.key, asked.seen, asked.packs) as claim:
-            self._claims[asked.claim] = claim
+    async def _pin(self, asked: messages.PinPack, call: Call) -> None:
+        async with self.builds.pin(asked.key, asked.seen, asked.packs) as pin:
+            self._pins[asked.pin] = pin
             try:
-                await call.hold((claim.source, claim.answer and _offered(claim.answer)))
+                await call.hold((pin.source, pin.answer and _offered(pin.answer)))
             finally:
-                del self._claims[asked.claim]
+                del self._pins[asked.pin]
 
-    async def _build(self, asked: messages.BuildClaimed, call: Call) -> CachedPack | None:
+    async def _build(self, asked: messages.BuildPinned, call: Call) -> CachedPack | None:
         async def prepare(out: Path) -> BuildPack:
             job: BuildPack = decode(asked.job, BuildPack)
             return msgspec.structs.replace(job, out=out)
 
-        claim = self._claims[asked.claim]
-        if claim.needs_job and not asked.job:
+        pin = self._pins[asked.pin]
+        if pin.needs_job and not asked.job:
             return None
-        return _offered(await claim.build(asked.packs, prepare, call.send_line))
+        return _offered(await pin.build(asked.packs, prepare, call.send_line))
 
-    async def _use_claim(self, asked: messages.UseClaim, _call: Call) -> object:
-        claim = self._claims[asked.claim]
-        return await getattr(claim.answer if asked.method == "trailer" else claim, asked.method)()
+    async def _use_pin(self, asked: messages.UsePin, _call: Call) -> object:
+        pin = self._pins[asked.pin]
+        return await getattr(pin.answer if asked.method == "trailer" else pin, asked.method)()
 
     async def _take_slot(self, asked: messages.TakeSlot, call: Call) -> None:
         async with contextlib.AsyncExitStack() as stack:
@@ -146,6 +146,6 @@ class EdgeCalls:
                 await self.reads.find(path, consistency="local")
 
 
-def _offered(answer: Answer) -> CachedPack:
+def _offered(answer: ResponsePack) -> CachedPack:
     answer.start_trailer()  # once for all fronts
     return CachedPack(*(getattr(answer, field.name) for field in dataclasses.fields(CachedPack)))

@@ -94,7 +94,7 @@ class Handover:
         return True
 
 
-class Joined(NamedTuple):
+class EdgeConnection(NamedTuple):
     """What a front process receives when it connects to the edge: its channels, shared counters and
     the configuration.
     """
@@ -105,7 +105,7 @@ class Joined(NamedTuple):
     config_text: str  # the file may have changed since the edge read it
 
 
-async def join_edge(runtime_dir: Path) -> Joined | None:
+async def join_edge(runtime_dir: Path) -> EdgeConnection | None:
     """Connects a front to its edge, once that has started. Returns None if it ends meanwhile."""
     channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     while channel.connect_ex(str(runtime_dir / FRONTS_SOCKET)):  # noqa: ASYNC110
@@ -121,7 +121,7 @@ async def join_edge(runtime_dir: Path) -> Joined | None:
     (row,), (table,), *_ = socket.recv_fds(channel, 1, 1)  # it was sent before the line
     counts = NodeCounts(table, row)
     os.close(table)
-    return Joined(Link(reader, writer), Handover(channel, memory), counts, json.loads(line))
+    return EdgeConnection(Link(reader, writer), Handover(channel, memory), counts, json.loads(line))
 
 
 async def greet_front(

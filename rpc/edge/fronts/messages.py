@@ -50,33 +50,33 @@ class RemoveFiles(Message[None]):
     files: list[Path]
 
 
-class ClaimPack(Message[tuple[str, CachedPack | None]]):
+class PinPack(Message[tuple[str, CachedPack | None]]):
     """Asks the edge to pin one entry of its cache of fetch responses, so that it is not dropped;
-    later calls refer to the pin by the number `claim`.
+    later calls refer to the pin by the number `pin`.
     """
 
-    claim: int
+    pin: int
     key: bytes
     seen: bytes
     packs: tuple[bytes, ...]
 
 
-class BuildClaimed(Message[CachedPack | None]):
+class BuildPinned(Message[CachedPack | None]):
     """Asks the edge to build the fetch response for a cache entry that the front has pinned with
-    `ClaimPack`. Without `job` it only joins a build, or else returns None.
+    `PinPack`. Without `job` it only joins a build, or else returns None.
     """
 
-    claim: int
+    pin: int
     packs: PackSource
     job: bytes = b""
 
 
-class UseClaim(Message[bytes | None]):
+class UsePin(Message[bytes | None]):
     """Asks the edge to act on a cached fetch response that the front has pinned: to call a method
-    of the pin (`Claim`), or to return the trailing checksum of the response's pack.
+    of the pin (`PackPin`), or to return the trailing checksum of the response's pack.
     """
 
-    claim: int
+    pin: int
     method: Literal["check_capacity", "narrow", "drop", "trailer"]
 
 

@@ -52,7 +52,7 @@ _ACCEPTS_MAX = 64  # at once
 
 
 @dataclasses.dataclass(eq=False)
-class JoinedFront:
+class ConnectedFront:
     """A connected front. Its last reports count for as long as it sends no newer ones."""
 
     link: Link
@@ -77,7 +77,7 @@ class JoinedFront:
         finally:
             self.calls -= 1
 
-    def note_silence(self) -> None:
+    def note_missed_poll(self) -> None:
         """Counts a periodic poll that the front has not answered, and stops using a front that
         misses too many.
         """
@@ -111,7 +111,7 @@ class Fronts:
             self.counts = NodeCounts(self._table.fileno())
             for row in range(1, 1 + self.count):
                 self._free_rows.put_nowait(row)
-        self._fronts: list[JoinedFront] = []  # the one with the newest connection is last
+        self._fronts: list[ConnectedFront] = []  # the one with the newest connection is last
         self._figures_of_ended: list[MetricSample] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._ports = contextlib.ExitStack()
@@ -164,7 +164,7 @@ class Fronts:
 
         def pass_on(connection: socket.socket) -> None:
             self._check_relay()
-            fronts = sorted(self._usable(), key=JoinedFront.load)
+            fronts = sorted(self._usable(), key=ConnectedFront.load)
             if is_extra := is_full():
                 fronts = [one for one in fronts if one.handover.pending(kind) > len(own_logins)]
                 fronts.sort(key=lambda one: -one.handover.pending(kind))
@@ -179,9 +179,9 @@ class Fronts:
         for listener in await listen_when_free(bind):
             _accept(self._ports, listener, pass_on)
 
-    def least_busy(self) -> JoinedFront | None:
+    def least_busy(self) -> ConnectedFront | None:
         """Returns the front for a gRPC call, if one is up."""
-        return min(self._up(), key=JoinedFront.load, default=None)
+        return min(self._up(), key=ConnectedFront.load, default=None)
 
     def logins(self) -> int:
         """Returns the number of SSH clients that are logging in at fronts."""
@@ -196,7 +196,7 @@ class Fronts:
             self._check_relay()
             for front in self._fronts:
                 if front.is_probed:
-                    front.note_silence()
+                    front.note_missed_poll()
                 else:
                     self._spawn(self._probe(front))
 
@@ -250,10 +250,10 @@ class Fronts:
         await self._ask(messages.Stop(step), _CLOSE_S if step in ("close", "flush") else _ANSWER_S)
         await self.collect_records()
 
-    def _up(self) -> list[JoinedFront]:
+    def _up(self) -> list[ConnectedFront]:
         return [front for front in self._fronts if front.is_up]
 
-    def _usable(self) -> list[JoinedFront]:
+    def _usable(self) -> list[ConnectedFront]:
         return self._up() if self._has_relay else []
 
     def _check_relay(self) -> None:
@@ -276,11 +276,11 @@ class Fronts:
 
     async def _ask[T](
         self, message: Message[T], timeout_s: float = _ANSWER_S
-    ) -> dict[JoinedFront, T]:
+    ) -> dict[ConnectedFront, T]:
         """Returns the answers that came in time. The job reports a front that is silent."""
-        answers: dict[JoinedFront, T] = {}
+        answers: dict[ConnectedFront, T] = {}
 
-        async def ask(front: JoinedFront) -> None:
+        async def ask(front: ConnectedFront) -> None:
             with contextlib.suppress(QuorepoError, TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     answers[front] = await front.link.call(message)
@@ -288,7 +288,7 @@ class Fronts:
         await asyncio.gather(*map(ask, self._up()))
         return answers
 
-    async def _probe(self, front: JoinedFront) -> None:
+    async def _probe(self, front: ConnectedFront) -> None:
         front.is_probed = True
         with contextlib.suppress(LinkClosed):
             if (credentials := self.credentials()) and credentials != front.credentials:
@@ -308,7 +308,7 @@ class Fronts:
             ends = await greet_front(channel, self._config_text, self._table.fileno(), row)
             if ends is None:
                 return
-            self._fronts.append(front := JoinedFront(*ends))
+            self._fronts.append(front := ConnectedFront(*ends))
             stack.callback(remove_streams_of, self.data_dir, front.handover.peer_pid())
             self._spawn(self._probe(front))
             try:

@@ -18,7 +18,7 @@ from quorepo.cluster.state.lookups.mirrors import mirrors_of
 from quorepo.rpc.edge.access.guests import Credential
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.fetch.builds import PackSource, Prepare
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, CachedPack
+from quorepo.rpc.edge.fetch.fetch_cache import CachedPack, ResponsePack
 from quorepo.rpc.edge.fronts import messages
 from quorepo.rpc.edge.fronts.link import Link
 from quorepo.rpc.edge.lfs.tokens import Operation
@@ -38,7 +38,7 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import encode
 from quorepo.storage.workers.jobs import Job, JobHeader
 
-_claims = itertools.count()
+_pins = itertools.count()
 
 
 class NeedsEdge(Unavailable):
@@ -79,16 +79,18 @@ class RemoteBuilds:
         return await self.run(job, repository, negotiation_key=key)
 
     @contextlib.asynccontextmanager
-    async def claim(self, key: bytes, seen: bytes, packs: Sequence[bytes]) -> AsyncIterator[_Claim]:
+    async def pin(
+        self, key: bytes, seen: bytes, packs: Sequence[bytes]
+    ) -> AsyncIterator[_RemotePin]:
         """Pins the entry `key` of the edge's cache of fetch responses during a `with` block, so
         that it is not dropped.
         """
-        asked = messages.ClaimPack(next(_claims), key, seen, tuple(packs))
+        asked = messages.PinPack(next(_pins), key, seen, tuple(packs))
         async with self.link.holding(asked) as (source, cached):
-            yield _Claim(self.link, asked.claim, source, cached)
+            yield _RemotePin(self.link, asked.pin, source, cached)
 
 
-class _Answer(Answer):
+class _RemotePack(ResponsePack):
     """An answer in the edge's cache. The front reads its files, and the edge hashes them."""
 
     ask_trailer: Callable[[], Awaitable[bytes | None]]
@@ -100,31 +102,31 @@ class _Answer(Answer):
         return b"" if self.is_sealed else await self.ask_trailer() or b""
 
 
-class _Claim:
-    """Implements `Claim` by calls to the edge."""
+class _RemotePin:
+    """Implements `PackPin` by calls to the edge."""
 
     def __init__(self, link: Link, number: int, source: str, cached: CachedPack | None) -> None:
         self._link, self._number, self.source = link, number, source
         self.answer = self._answer(cached) if cached else None
 
     async def check_capacity(self) -> None:
-        await self._link.call(messages.UseClaim(self._number, "check_capacity"))
+        await self._link.call(messages.UsePin(self._number, "check_capacity"))
 
     async def narrow(self) -> None:
-        await self._link.call(messages.UseClaim(self._number, "narrow"))
+        await self._link.call(messages.UsePin(self._number, "narrow"))
 
     async def drop(self) -> None:
-        await self._link.call(messages.UseClaim(self._number, "drop"))
+        await self._link.call(messages.UsePin(self._number, "drop"))
 
-    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> Answer:
-        asked = messages.BuildClaimed(self._number, packs)
+    async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> ResponsePack:
+        asked = messages.BuildPinned(self._number, packs)
         while (cached := await self._link.call(asked, notify)) is None:
             asked.job = encode(await prepare(Path()))  # it lists all tips, so only one sends it
         return self._answer(cached)
 
-    def _answer(self, cached: CachedPack) -> Answer:
-        answer = _Answer(**vars(cached))
-        asked = messages.UseClaim(self._number, "trailer")
+    def _answer(self, cached: CachedPack) -> ResponsePack:
+        answer = _RemotePack(**vars(cached))
+        asked = messages.UsePin(self._number, "trailer")
         answer.ask_trailer = functools.partial(self._link.call, asked)
         return answer
 
@@ -210,7 +212,7 @@ class _Guest:
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class NoSources:
+class NoUpstream:
     """A front's stub for updating a mirror from its upstream server before a read; fronts serve
     only ordinary repositories, which need no such update.
     """

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.fronts.channels import ChannelSender
 from quorepo.rpc.edge.fronts.handover import Handover
 from quorepo.rpc.edge.fronts.link import Call, Link, LinkClosed
 from quorepo.rpc.edge.fronts.relay import Relay
-from quorepo.rpc.edge.fronts.remote_parts import NoSources
+from quorepo.rpc.edge.fronts.remote_parts import NoUpstream
 from quorepo.rpc.edge.http.go_import import asks_for_go_import
 from quorepo.rpc.edge.http.http_server import mark_connection_busy
 from quorepo.rpc.edge.lfs.tokens import SCHEME, TransferTokens
@@ -59,7 +59,7 @@ def front_methods() -> dict[str, Method]:
     }
 
 
-async def knows_caller(logins: Logins, authorization: str | None) -> bool:
+async def can_authenticate(logins: Logins, authorization: str | None) -> bool:
     """Returns whether a front can verify an `Authorization` header by itself. The edge may know one
     that it does not.
     """
@@ -78,7 +78,7 @@ class HttpRouting:
     logins: Logins
     relay: Relay
     site: Site | None
-    sources: NoSources
+    sources: NoUpstream
     tokens: TransferTokens
 
     def install(self, application: web.Application, reads: list[web.RouteDef]) -> None:
@@ -110,7 +110,7 @@ class HttpRouting:
             return False
         header = request.headers.get("Authorization")
         if "call" in request.match_info:
-            return request.path in front_methods() and await knows_caller(self.logins, header)
+            return request.path in front_methods() and await can_authenticate(self.logins, header)
         try:
             if "page" in request.match_info:
                 return await self._is_local_page(request, header)
@@ -124,7 +124,7 @@ class HttpRouting:
         if asks_for_go_import(request) or not self.sources.is_plain(path):
             return False
         if header:
-            return await knows_caller(self.logins, header)
+            return await can_authenticate(self.logins, header)
         await self.cookies.holder(request.cookies)  # raises if an issuer's keys must be fetched
         return True
 
@@ -139,7 +139,7 @@ class HttpRouting:
         if header and header.startswith(SCHEME):
             identity = await self.tokens.holder(header, path, "download")
             return identity.proof is not None  # only the edge knows a guest's rights
-        return not header or await knows_caller(self.logins, header)
+        return not header or await can_authenticate(self.logins, header)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -149,7 +149,7 @@ class SshRouting:
     commands: SshCommands
     handover: Handover
     link: Link
-    sources: NoSources
+    sources: NoUpstream
 
     def __post_init__(self) -> None:
         self._numbers = itertools.count()

@@ -106,7 +106,7 @@ class OwnStatus:
 
     def _serving(self) -> cluster_pb2.ServingStatus:
         return cluster_pb2.ServingStatus(
-            answers_kept=self._fetch_cache.answers_held,
+            answers_kept=self._fetch_cache.pack_count,
             answers_bytes=self._fetch_cache.bytes_held,
             answers_bytes_max=self._config.limits.fetch_cache_bytes_max,
             workers=max(self._config.workers.count, self._workers.running),  # with spare ones

@@ -169,7 +169,7 @@ class Readiness:
                 is_known = self._monotonic() >= self._ready_at + self._node.stop_delay_s
                 self._push_slots.drained = status.draining and is_known
                 self._stale_reads.is_learner = status.kept_learner
-                self._stale_reads.note_fence(status)
+                self._stale_reads.note_superseded(status)
                 await self._node_reports.report_to_core(status, stopping=self.is_leaving)
                 ready = status.ready and not self.is_leaving
                 # A new leader serves nothing until a majority has its whole log.

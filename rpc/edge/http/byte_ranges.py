@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 
-def asked_range(request: web.Request, size: int) -> range | None:
+def requested_range(request: web.Request, size: int) -> range | None:
     """Parses the Range header; the range is empty if it lies outside the file. Returns None for the
     whole file, also if the header is invalid or has several ranges (RFC 9110, 14.2)."""
     if "Range" not in request.headers:

@@ -161,7 +161,7 @@ class _Check:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Checked:
+class VerifiedRange:
     """The requested bytes of a verified file, and the charset detected at the file's start."""
 
     charset: str | None
@@ -178,14 +178,14 @@ class CheckedFiles:
         self._checks: BytesCache[Hashable, _Check] = BytesCache(memory.limit(_KEPT_BYTES))
         memory.on_erasure(self._checks.clear)
 
-    async def read(self, file: RawFile, part: range) -> Checked:
+    async def read(self, file: RawFile, part: range) -> VerifiedRange:
         """Verifies the whole file against its id, and then returns the requested byte range.
 
         Raises as `file.chunks` does.
         """
         if file.size <= _BLOCK_BYTES:  # to hash it costs less than to remember it
             content = await _checked_whole(file)
-            return Checked(
+            return VerifiedRange(
                 charset_of(content, is_whole=True), _one(content[part.start : part.stop])
             )
 
@@ -196,7 +196,7 @@ class CheckedFiles:
         except DamagedPack:
             check.has_met_damage = True
             raise
-        return Checked(check.charset, _compared(file, check, part))
+        return VerifiedRange(check.charset, _compared(file, check, part))
 
     def _check_of(self, file: RawFile) -> _Check:
         # After a repair, an unfinished check may have hashed bytes of the damaged copy.

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from quorepo.cluster.state.machine.lookups.locks import LockRow
 from quorepo.rpc.edge.http.lfs_endpoint import LfsEndpoint, answer
-from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
+from quorepo.rpc.edge.lfs.locks import LfsLocks, locked_at, locked_message
 from quorepo.storage.errors import InvalidArgument
 
 
@@ -52,7 +52,7 @@ class LfsLocking:
             lock, is_made = await self.locks.lock(path, asked.path)
             if is_made:
                 return answer({"lock": _json(lock)}, 201)
-            return answer({"lock": _json(lock), "message": in_the_way(lock)}, 409)
+            return answer({"lock": _json(lock), "message": locked_message(lock)}, 409)
 
     async def _unlock(self, request: web.Request) -> web.Response:
         async with self.endpoint.admitted(request, "upload", "lfs_unlock", is_change=True) as (

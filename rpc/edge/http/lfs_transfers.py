@@ -19,7 +19,7 @@ from aiohttp import web
 from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.http.base_urls import base_url
-from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
+from quorepo.rpc.edge.http.byte_ranges import content_range, requested_range
 from quorepo.rpc.edge.http.checked_files import CheckedFiles, RawLfsFile
 from quorepo.rpc.edge.http.lfs_endpoint import RETRY_AFTER_S, LfsEndpoint, answer
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
@@ -158,7 +158,7 @@ class LfsTransfers:
         if len(header) > SHORT_HEADER_CHARACTERS:  # each of thousands of links would repeat it
             return None
         try:
-            return await self.tokens.header_for(identity, resource, operation)
+            return await self.tokens.issue_headers(identity, resource, operation)
         except Unavailable:
             return None
 
@@ -172,7 +172,7 @@ class LfsTransfers:
             )
             length = request.content_length
             if length not in (None, file.size) and "Content-Encoding" not in request.headers:
-                raise file.other_size(length)
+                raise file.wrong_size_error(length)
             received = self.metrics.bytes_received.labels("lfs").inc
             await self.files.receive(path, file, self.endpoint.incoming(request, received))
         return web.Response(headers=NO_CACHE)
@@ -183,7 +183,7 @@ class LfsTransfers:
             self.endpoint.admitted(request, "download", "lfs_download") as (path, _identity),
             self._open(request, path) as file,
         ):
-            part = asked_range(request, file.size)
+            part = requested_range(request, file.size)
             if part is None:
                 return await self._send(request, path, file, range(file.size), 200, _FILE_HEADERS)
             if not part:

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.fetch.bundles import BundleFile, Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.base_urls import clone_url
-from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
+from quorepo.rpc.edge.http.byte_ranges import content_range, requested_range
 from quorepo.rpc.edge.http.go_import import GoImports, asks_for_go_import
 from quorepo.rpc.edge.http.no_cache import NO_CACHE
 from quorepo.rpc.edge.http.ready_route import ready_routes
@@ -231,7 +231,7 @@ class SmartHttp:
                 ) as file:
                     response.content_type = "application/x-git-bundle"
                     response.headers["Accept-Ranges"] = "bytes"
-                    part = asked_range(request, file.size_bytes)
+                    part = requested_range(request, file.size_bytes)
                     if part is None:
                         part = range(file.size_bytes)
                     elif not part:

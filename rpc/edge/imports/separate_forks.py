@@ -151,7 +151,7 @@ class _Rest:
             # Every replica must have the files of an entry, and gets them from this node.
             oids, loads = [file.oid for file in files], parts.reads.loads
             loads.hold_lfs(view.group, self.source.repository_id, oids)
-            await loads.need_lfs(view.layout, self.source.repository_id, oids)
+            await loads.load_lfs(view.layout, self.source.repository_id, oids)
             command = self._now(self.origin.another()).command()
             command.add_lfs_files.repository_id = view.repository_id
             for file in files:

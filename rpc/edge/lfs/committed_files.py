@@ -53,7 +53,7 @@ class CommittedFiles:
         self, view: RepositoryView, ref: bytes, made: OperationResult, commit: CommitFiles
     ) -> None:
         """Stores, as LFS files, the contents that the new commit `made` has replaced with pointers.
-        Raises as `bring`.
+        Raises as `copy_from_source`.
         """
         actions = {LfsFile(*pointer): action for action, pointer in made.lfs_files.items()}
 
@@ -65,7 +65,9 @@ class CommittedFiles:
             view, ref, made, [*actions], lambda file: self.lfs_files.put(view, file, pieces(file))
         )
 
-    async def bring(self, view: RepositoryView, ref: bytes, made: OperationResult) -> None:
+    async def copy_from_source(
+        self, view: RepositoryView, ref: bytes, made: OperationResult
+    ) -> None:
         """Copies LFS files from the other repository that an operation, such as a merge from a
         fork, takes commits from: those that the commits added to `ref` point to, if it has them.
 

@@ -45,7 +45,7 @@ class LfsFile(NamedTuple):
             raise WrongContent("the size of an LFS file must be between 0 and 2^63 - 1")
         return cls(checked_oid(oid), size)
 
-    def other_size(self, size: int) -> WrongContent:
+    def wrong_size_error(self, size: int) -> WrongContent:
         """Returns the error for content whose actual `size` differs from this file's."""
         return WrongContent(f"LFS file {self.oid.hex()} has {size} bytes, not {self.size}")
 

@@ -61,7 +61,7 @@ class LfsLocks:
         body.repository_id, body.repository_path, body.path = view.repository_id, repository, path
         lock, is_made = await self._propose(view, command)
         if not is_made and (change := current_change()) is not None:
-            change.settle("refused", "ALREADY_EXISTS", in_the_way(lock))
+            change.settle("refused", "ALREADY_EXISTS", locked_message(lock))
         return lock, is_made
 
     async def unlock(
@@ -93,7 +93,7 @@ class LfsLocks:
             step = "ask the owner or an admin of the repository to unlock it"
             if is_admin:  # git-lfs sends no --force over SSH
                 step = "as an admin, remove it with `quorepo lfs unlock REPOSITORY PATH --force`"
-            raise PermissionDenied(in_the_way(lock), next_step=step)
+            raise PermissionDenied(locked_message(lock), next_step=step)
         return lock
 
     async def page(
@@ -146,7 +146,7 @@ class LfsLocks:
         return LockRow(found.lock_id, found.path, found.owner, found.locked_ms), found.changed
 
 
-def in_the_way(lock: LockRow) -> str:
+def locked_message(lock: LockRow) -> str:
     """Returns the message for a request that this lock blocks."""
     return f"{lock.path!r} is locked by {lock.owner}"
 

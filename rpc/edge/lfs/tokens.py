@@ -74,7 +74,7 @@ class TransferTokens:
         self._directory = directory
         self._logins = logins
 
-    async def header_for(
+    async def issue_headers(
         self, identity: Identity, resource: Resource, operation: Operation
     ) -> Ticket:
         """Issues the authorization headers for an LFS transfer, to a caller who was already

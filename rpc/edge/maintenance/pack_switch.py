@@ -228,7 +228,7 @@ class PackSwitch:
         worker = self._short_worker if is_short else self._long_worker
         # Packs that are here get no lease, because a lease counts as a use.
         async with (
-            contextlib.nullcontext() if loads.is_here(repository) else loads.held(repository)
+            contextlib.nullcontext() if loads.is_on_disk(repository) else loads.held(repository)
         ):
             return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 

@@ -160,7 +160,7 @@ class CacheRead:
         reads, row = self._caches.reads, RepositoryRow("none", 1, 0, kind, b"", 0, b"", 0, None)
         path = PathRow(self._first_seen.path, row.repository_id, GROUP_STORAGE, 0)
         snapshot = RepositorySnapshot(row, [], [], 0, 0)
-        self.stand_in = reads.apart(path, snapshot, reads.states.layout(GROUP_STORAGE))
+        self.stand_in = reads.synthetic_view(path, snapshot, reads.states.layout(GROUP_STORAGE))
 
     @property
     def _mirror(self) -> Mirror:

@@ -244,7 +244,7 @@ class Freshness:
         ):
             oid = bytes.fromhex(found[1].decode())
             if len(oid) == len(view.object_format.zero):
-                lookup = functools.partial(self.reads.stored_here, view, [oid])
+                lookup = functools.partial(self.reads.stored_locally, view, [oid])
                 need = "stored" if await self.reads.states.in_thread(lookup) else "missing"
         await self._update(path, need, None)
         if need == "refs" and (mirror := self._with_skipped_refs(path)):

@@ -77,17 +77,17 @@ async def lfs_contents(
     """
     query = queries.LfsFilesOfTree(tree)
     oids = await history.ask(view, type(query), lambda _: query, lambda _, it: dict(it), timeout_s)
-    await bring_lfs_files(reads, view, oids)
+    await download_lfs_files(reads, view, oids)
     rows = await reads.states.in_group(
         view.group, lambda state: lfs_files_among(state, view.repository_id, oids)
     )
     reads.loads.hold_lfs(view.group, view.repository_id, list(rows))
-    await reads.loads.need_lfs(reads.states.layout(view.group), view.repository_id, list(rows))
+    await reads.loads.load_lfs(reads.states.layout(view.group), view.repository_id, list(rows))
     sizes = {oid.hex(): row.size for oid, row in rows.items()}
     return LfsContents(reads.states.layout(view.group).data_dir, view.group, sizes)
 
 
-async def bring_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes, int]) -> None:
+async def download_lfs_files(reads: Reads, view: RepositoryView, sizes: dict[bytes, int]) -> None:
     """Downloads LFS files, by id and size, from the upstream forge if the repository is a cache of
     one. Raises if one fails.
     """

@@ -60,7 +60,7 @@ class Confirmations:
         self._copying_until = 0.0
 
     @property
-    def silent_s(self) -> float:
+    def since_last_answer_s(self) -> float:
         """The seconds since a leader last answered this node's request for a read index."""
         return time.monotonic() - (self.fresh_until - FRESH_S)
 
@@ -127,16 +127,16 @@ class Confirmations:
                 raise _behind() from None
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
-    def ask_ahead(self) -> None:
+    def prefetch(self) -> None:
         """Requests a read index in advance if the other nodes are far away, so that requests find a
         fresh one.
         """
         if time.monotonic() >= self._near_until and _FAR_S < min(self._took_s) < FRESH_S:
-            task = asyncio.create_task(self._ask_ahead(), name="confirm ahead")
+            task = asyncio.create_task(self._prefetch(), name="confirm ahead")
             self._ahead.add(task)
             task.add_done_callback(self._ahead.discard)
 
-    async def _ask_ahead(self) -> None:
+    async def _prefetch(self) -> None:
         with contextlib.suppress(Unavailable):  # a request then asks itself, and gets the error
             await self.ask(FRESH_S)
 

@@ -239,7 +239,7 @@ class Directory:
         return BackgroundJob("age of the directory", self._watch, _RETRY_INTERVAL_S, is_vital=True)
 
     async def _watch(self) -> None:
-        self._states.confirmations.ask_ahead()
+        self._states.confirmations.prefetch()
         if self._was_in_use and not self.is_due:  # requests do not call `confirm` now
             await self._read_log_time()
         if self.is_cut_off:

@@ -34,7 +34,7 @@ _PAGE = 1000  # repositories
 
 
 @dataclasses.dataclass(eq=False, slots=True)
-class Tally:
+class FolderUsage:
     """A folder's usage: its repositories, and the bytes of their distinct packs and LFS files."""
 
     folder: str
@@ -73,7 +73,7 @@ class _Files(msgspec.Struct, frozen=True, gc=False):
     There may be a million, so the garbage collector must not visit them.
     """
 
-    tallies: tuple[Tally, ...] = ()
+    tallies: tuple[FolderUsage, ...] = ()
     inherited: frozenset[bytes] = frozenset()  # sibling forks share this object
     own: tuple[bytes, ...] = ()
     lfs_counter: int = 0
@@ -99,7 +99,7 @@ class Totals(msgspec.Struct, frozen=True):
     generations: tuple[int, ...] = ()  # of the state files that were counted, by group
 
 
-class FolderTallies:
+class FolderUsageTracker:
     """Keeps the repository count and total bytes of some folders up to date, incrementally.
 
     Its methods block, and must not run at the same time.
@@ -110,7 +110,7 @@ class FolderTallies:
 
     def __init__(self, earlier: Totals | None = None) -> None:
         self._earlier = earlier
-        self.by_folder: dict[str, Tally] = {}
+        self.by_folder: dict[str, FolderUsage] = {}
         self._packs: dict[str, _Files] = {}  # of all counted repositories, by id
         self._lfs_files: dict[str, _Files] = {}
         self._inherited = weakref.WeakValueDictionary[tuple[bytes, ...], frozenset[bytes]]()
@@ -129,7 +129,7 @@ class FolderTallies:
         """Sets the folders whose repositories and bytes are counted. Nested ones then share the
         reads of their first count.
         """
-        self.by_folder = {f: self.by_folder.get(f) or Tally(f) for f in folders}
+        self.by_folder = {f: self.by_folder.get(f) or FolderUsage(f) for f in folders}
 
     def totals(self, directory: Connection, storage: Connection) -> Totals | None:
         """Returns each folder's repository count and bytes, to save across a restart; None if all
@@ -156,7 +156,7 @@ class FolderTallies:
             and earlier.storage.applied_index <= now.applied_index
         ):
             for folder, usage in earlier.by_folder.items():
-                self.by_folder[folder] = Tally(folder, *usage, is_complete=True)
+                self.by_folder[folder] = FolderUsage(folder, *usage, is_complete=True)
             self._unplaced = earlier.unplaced
             seen = earlier.directory_index, earlier.storage
         if not (seen and self.by_folder and self._follow(directory, storage, *seen, now)):
@@ -167,7 +167,7 @@ class FolderTallies:
             )
             self._unplaced = changed_since(storage, lately, now) or set()
         for folder in self.incomplete(folders):
-            tally = self.by_folder.setdefault(folder, Tally(folder))
+            tally = self.by_folder.setdefault(folder, FolderUsage(folder))
             paths = paths_below(directory, folder, tally.last_path, _PAGE)
             living = living_among(storage, [k for k in paths if not self.has(folder, k)])
             self._count(storage, {key: paths[key] for key in living}, 0)
@@ -230,7 +230,7 @@ class FolderTallies:
 
     def _hold(
         self,
-        tallies: tuple[Tally, ...],
+        tallies: tuple[FolderUsage, ...],
         inherited: dict[bytes, int],
         own: dict[bytes, int],
         lfs_counter: int = 0,
@@ -240,7 +240,7 @@ class FolderTallies:
         shared = self._inherited.setdefault(tuple(inherited), frozenset(inherited))
         return _Files(tallies, shared, tuple(own), lfs_counter)
 
-    def _tallies_above(self, parent: str) -> tuple[Tally, ...]:
+    def _tallies_above(self, parent: str) -> tuple[FolderUsage, ...]:
         folders = dict.fromkeys(Resource(f"{parent}/").scopes)
         return tuple(self.by_folder[folder] for folder in folders if folder in self.by_folder)
 

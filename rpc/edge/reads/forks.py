@@ -151,7 +151,7 @@ class Forks:
                         state, view.history_id, fork.counter, view.since_ms, view.uncounted_refs
                     )
                 )
-                if view.is_apart:  # the state does not have its refs
+                if view.is_synthetic:  # the state does not have its refs
                     values.update(filter(None, (*view.refs.values(), view.row.detached_head)))
                 fork.values |= values
                 fork.reach.add(values)

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.memory_caches import MemoryCaches
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.query_workers import Queries, took_too_long
+from quorepo.rpc.edge.reads.query_workers import Queries, timeout_error
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.caches import trim
@@ -87,7 +87,7 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
         raise NotFound(message, unchanged=False, **error.metadata) from None
 
 
-def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
+def resolve_commit(history: History, view: RepositoryView, revision: bytes) -> bytes:
     """Resolves a git revision such as `main~2` to a commit id, peeling tags. Raises NotFound,
     InvalidArgument.
     """
@@ -214,12 +214,12 @@ class HistoryReads:
         """
         if small:
             with contextlib.suppress(TooMuchWork):
-                return self._at_once(view, function)
+                return self._on_loop(view, function)
         return await self._fork_walks.with_long_walks(
             view, lambda: function(self.history(view, budget))
         )
 
-    def _at_once[T](self, view: RepositoryView, function: Callable[[History], T]) -> T:
+    def _on_loop[T](self, view: RepositoryView, function: Callable[[History], T]) -> T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
         back would cost a fifth of that. Raises TooMuchWork."""
         return run_with_budget(lambda: function(self.history(view, _BUDGET_AT_ONCE)), ReadBudget())
@@ -254,7 +254,7 @@ class HistoryReads:
 
         if kind.starts_in == "loop" or (is_short and kind.starts_in == "thread"):
             with contextlib.suppress(TooMuchWork):
-                found_at_once = self._at_once(view, small)
+                found_at_once = self._on_loop(view, small)
                 self._metrics.queries.labels(kind.label, "edge").inc()
                 return found_at_once
 
@@ -318,7 +318,7 @@ class HistoryReads:
         found: list[Part] | Stream | None = None
         if kind in (Diff, Blame):
             with contextlib.suppress(TooMuchWork):
-                found = self._at_once(view, lambda history: attempt(history, prepare(history)))
+                found = self._on_loop(view, lambda history: attempt(history, prepare(history)))
         if found is None:
             found = await self._fork_walks.with_long_walks(view, quickly)
         where = "edge" if isinstance(found, list) else "worker"
@@ -375,7 +375,7 @@ class HistoryReads:
             if error.limit != "limits.worker_timeout_s":
                 raise
             what = f"the query {label!r}"
-            raise took_too_long(self._api, what, timeout_s, timeout_limit) from None
+            raise timeout_error(self._api, what, timeout_s, timeout_limit) from None
 
 
 def _cached_count(caches: Caches) -> int:

@@ -81,7 +81,7 @@ def _ignore_progress(_text: str) -> None:
 class Loads:
     """Loads packs and LFS files from cold storage, and holds leases that prevent their eviction.
 
-    One per process. `is_leased` and `is_here` may be called in any thread.
+    One per process. `is_pinned` and `is_on_disk` may be called in any thread.
     """
 
     def __init__(self, core: Core, data_dir: Path, *, expects_tier: bool) -> None:
@@ -99,7 +99,7 @@ class Loads:
         self.cold_slot = lambda: cold.slot(user_served())  # a front asks the edge instead
         self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
-    def is_leased(self, repository: PackSetDescription) -> bool:
+    def is_pinned(self, repository: PackSetDescription) -> bool:
         """Returns whether a repository's packs are leased (pinned on this disk against eviction),
         so that they may be opened.
 
@@ -122,7 +122,7 @@ class Loads:
         lease.is_used = True
         return True
 
-    def is_here(self, repository: PackSetDescription) -> bool:
+    def is_on_disk(self, repository: PackSetDescription) -> bool:
         """Returns whether all packs are on this disk. Does not count as a use of their lease."""
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
@@ -135,13 +135,13 @@ class Loads:
         """
         if repository.source is not None:
             await self.need(repository.source, notify)
-        if self.is_leased(repository):
+        if self.is_pinned(repository):
             return
         key = repository.group, repository.repository_id
         request = core_pb2.LoadRequest(group=key[0], repository_id=key[1], digests=repository.packs)
 
         async def load(notify_all: Notify) -> None:
-            was_here = self.is_here(repository)
+            was_here = self.is_on_disk(repository)
             until = await self._load(request, _pack_files(repository, repository.packs), notify_all)
             lease = self._leases.setdefault(key, _Lease())
             if lease.until <= time.monotonic():
@@ -152,7 +152,7 @@ class Loads:
                 self.on_loaded(repository)
 
         with self._in_use([key]), Phase("load"):  # the core continues when the last waiter leaves
-            async with _in_time(is_cold=not self.is_here(repository)):
+            async with _in_time(is_cold=not self.is_on_disk(repository)):
                 await self._loading.run((key, repository.packs), load, notify)
 
     @contextlib.asynccontextmanager
@@ -183,7 +183,7 @@ class Loads:
             for lease in leases:
                 lease.jobs -= 1
 
-    async def need_lfs(
+    async def load_lfs(
         self, layout: GroupLayout, repository_id: str, oids: Collection[bytes]
     ) -> None:
         """Loads some of a repository's LFS files from cold storage, without its packs.
@@ -213,7 +213,7 @@ class Loads:
         """
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
-    def give_up(self, group: int, repository_id: str) -> None:
+    def expire_pin(self, group: int, repository_id: str) -> None:
         """Expires the edge's record that a repository's packs are pinned on this disk, so that the
         next reader asks the core again.
         """
@@ -229,7 +229,7 @@ class Loads:
         lease = self._leases.get(key := (group, repository_id))
         if (lease and lease.jobs) or any(held == key for held, _ in self._lfs_readers.values()):
             return False
-        self.give_up(group, repository_id)
+        self.expire_pin(group, repository_id)
         return True
 
     async def evict(
@@ -245,7 +245,7 @@ class Loads:
         try:
             return await self._core.evict(request, timeout_s)
         finally:  # the core may have ended a lease that a request got meanwhile
-            self.give_up(group, repository_id)
+            self.expire_pin(group, repository_id)
 
     def evicted(self, error: AbsentPack) -> EvictedPack:
         """Handles a pack that was evicted during a read: expires the leases that listed it as on
@@ -295,7 +295,7 @@ class Loads:
         for group, request in requests.items():
             response = await self._core.renew_leases(request, _CALL_TIMEOUT_S)
             for repository_id in response.lost_repository_ids:
-                self.give_up(group, repository_id)
+                self.expire_pin(group, repository_id)
             until = self._granted(now, response.lease_ms)
             for repository_id in request.repository_ids:
                 renewed = self._leases.get((group, repository_id))

@@ -14,7 +14,7 @@ from quorepo.cluster.state.lookups.moments import Step
 from quorepo.cluster.state.lookups.rewinds import rewind_obscuring
 from quorepo.cluster.state.lookups.timelines import last_counters
 from quorepo.cluster.state.machine.schema.recovery import group_cut, repository_cut
-from quorepo.rpc.edge.reads.repository_view import RepositoryView, Then
+from quorepo.rpc.edge.reads.repository_view import PastState, RepositoryView
 from quorepo.storage.errors import Rejected
 from quorepo.storage.moments import Moment, wrong_clock_message
 
@@ -25,7 +25,7 @@ class MomentNotKept(Rejected):
     reason = "MOMENT_NOT_KEPT"
 
 
-class NotYet(Exception):
+class MomentNotReached(Exception):
     """Raised when this node has not yet passed the requested time or revision.
 
     The refs as of that moment could still change.
@@ -54,9 +54,9 @@ class MomentHistory:
         self._cut_ms = group_cut(state)[1]
         self._first = undo.first_counter(state, self._id)
 
-    def then(self) -> Then:
+    def past_state(self) -> PastState:
         """Returns the repository's metadata and refs as of the requested past time or revision.
-        Raises MomentNotKept, NotYet.
+        Raises MomentNotKept, MomentNotReached.
         """
         state, present = self._state, self._present
         incarnation, counter = self._revision()
@@ -75,7 +75,7 @@ class MomentHistory:
         # file stays as long as a blob names it.
         if any(oid and oid not in present.packs for oid in former.values()):
             raise self._refusal("a prune removed its objects", counter)
-        return present.then(incarnation, counter, head, former)
+        return present.past_state(incarnation, counter, head, former)
 
     def _revision(self) -> tuple[int, int]:
         """Returns the moment's (incarnation, counter); the counter may precede the kept history."""
@@ -87,16 +87,16 @@ class MomentHistory:
         state = self._state
         time_ms = self._moment.time_ms
         if time_ms >= undo.log_time_ms(state):
-            raise NotYet  # a later entry of the log may still get this time
+            raise MomentNotReached  # a later entry of the log may still get this time
         if rewind := rewind_obscuring(state, self._id, time_ms):
             raise self._error(*wrong_clock_message(rewind.trusted_ms, rewind.to_ms))
 
         incarnation, following = moments.timeline_at(state, time_ms)
         counter = undo.counter_at(state, self._id, time_ms)
         if counter is None:
-            return incarnation, -1  # before the kept history; `then` names the cause
+            return incarnation, -1  # before the kept history; `past_state` names the cause
         if (incarnation, counter) > self._present.row.revision or counter > self._now:
-            raise NotYet  # the state is ahead of the view that the refs are computed from
+            raise MomentNotReached  # the state is ahead of the view that the refs are computed from
 
         # The revision is known, but it may not be what this path showed at that time.
         if time_ms < self._cut_ms:
@@ -114,7 +114,7 @@ class MomentHistory:
     def _check_ancestor(self, incarnation: int, counter: int) -> None:
         row = self._present.row
         if (incarnation, counter) > row.revision:
-            raise NotYet
+            raise MomentNotReached
         lasts = {**last_counters(self._state, self._id), row.incarnation: row.counter}
         first = max((last for number, last in lasts.items() if number < incarnation), default=0)
         if not first <= counter <= lasts.get(incarnation, -1):

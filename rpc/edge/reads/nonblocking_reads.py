@@ -71,7 +71,7 @@ class NonblockingReads:
         reader = self._readers[group]
         return None if reader.version() is None else reader.read(query)
 
-    def ask_together[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
+    def ask_in_transaction[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
         """Runs a query of several statements on one version of a group's state; None if that needs
         a reader thread.
         """

@@ -19,9 +19,9 @@ from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.memory_caches import MemoryCaches
-from quorepo.rpc.edge.reads.moment_history import MomentHistory, NotYet
+from quorepo.rpc.edge.reads.moment_history import MomentHistory, MomentNotReached
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.reads.repository_view import PastView, RepositoryView, Then
+from quorepo.rpc.edge.reads.repository_view import PastState, PastView, RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.shared_calls import SharedCalls
@@ -56,7 +56,7 @@ class Past:
         self._reads = reads
         self._clock = clock
         self._cached = sized_cache(memory.limit(_CACHED_MAX), _cost)
-        self._finding: SharedCalls[Then] = SharedCalls()
+        self._finding: SharedCalls[PastState] = SharedCalls()
         self._stamping: SharedCalls[None] = SharedCalls()
         self._next_stamp_s = 0.0
 
@@ -68,7 +68,7 @@ class Past:
         """
         for attempt in range(_ATTEMPTS):
             await self._authorize(Resource(present.path, present.repository_id))
-            with contextlib.suppress(NotYet):
+            with contextlib.suppress(MomentNotReached):
                 return PastView(present, moment, await self._then(present, moment))
             if attempt and moment.revision is not None:
                 now = Moment(revision=present.row.revision)
@@ -79,7 +79,7 @@ class Past:
             present = await self._reads.open(present.path, consistency="local")
         raise Unavailable(f"the cluster's time has not passed {moment}", next_step="try again")
 
-    async def _then(self, present: RepositoryView, moment: Moment) -> Then:
+    async def _then(self, present: RepositoryView, moment: Moment) -> PastState:
         """Returns the repository as of a moment. It is cached, since pushes change no past."""
         row = present.row
         rewinds = (await self._reads.states.lookup(present.group, last_rewind)).number
@@ -100,14 +100,14 @@ class Past:
         self._cached.setdefault(key, then)
         return then
 
-    def _find(self, present: RepositoryView, moment: Moment) -> Then:
+    def _find(self, present: RepositoryView, moment: Moment) -> PastState:
         def taken_until(time_ms: int) -> int:
             return self._reads.states.reader(GROUP_DIRECTORY).read(
                 lambda state: path_taken_until(state, present.repository_id, present.path, time_ms)
             )
 
         return self._reads.states.reader(present.group).read(
-            lambda state: MomentHistory(state, present, moment, taken_until).then()
+            lambda state: MomentHistory(state, present, moment, taken_until).past_state()
         )
 
     async def _pass(self, present: RepositoryView, moment: Moment) -> None:
@@ -148,7 +148,7 @@ class Past:
             ) from error
 
 
-def _cost(then: Then) -> int:
+def _cost(then: PastState) -> int:
     return _COST + len(then.stored.table)
 
 

@@ -111,7 +111,7 @@ class QueryWorkers:
             pool.charge_running_jobs()
 
 
-def took_too_long(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:
+def timeout_error(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:
     """Returns the error for a query that exceeded the caller's deadline or the server's time limit.
 
     `limit` is the name of a key of `[api]`, and `timeout_s` what the caller's deadline left of it.

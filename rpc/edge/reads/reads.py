@@ -58,7 +58,7 @@ Consistency = Literal["linearizable", "local"]
 
 _PEELED_MAX = 262_144  # entries, about 100 bytes each
 _VIEW_COST_MAX = 1_000_000  # refs and packs of all cached views together
-_APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
+_SYNTHETIC_CACHE_BYTES_MAX = 8 * 1024 * 1024
 # What the event loop reads to renew a view: mostly a fifth of a millisecond. Only after packs
 # were replaced does it read all their rows.
 _RENEWED_AT_ONCE_MAX = 500  # refs, and revisions
@@ -114,7 +114,7 @@ class Reads:
     def close_removed_packs(self) -> None:
         """Closes the packs whose files were deleted or evicted. Blocks."""
         if removed := self._pack_cache.drop_deleted_packs():
-            self._views.let_go(removed)
+            self._views.close_packs(removed)
 
     async def evict(
         self, group: int, repository_id: str, timeout_s: float
@@ -139,7 +139,7 @@ class Reads:
         Raises DamagedPack.
         """
         parts = (view.foreign.own, view.foreign.source) if view.foreign else (view,)
-        if self.loads.is_on and not all(self.loads.is_leased(part.describe()) for part in parts):
+        if self.loads.is_on and not all(self.loads.is_pinned(part.describe()) for part in parts):
             return False
         if len(view.pack_rows) - view.held_packs <= _NEW_PACKS_AT_ONCE_MAX:
             sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
@@ -164,13 +164,13 @@ class Reads:
         with contextlib.suppress(QuorepoError):
             await self.states.in_thread(lambda: try_load_graphs(view.packs))
 
-    def stored_here(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
+    def stored_locally(self, view: RepositoryView, oids: Collection[bytes]) -> list[bytes]:
         """Returns those `oids` that the repository has on this disk; none if its packs are evicted.
 
         Blocks.
         """
         repository = view.describe()
-        if not self.loads.is_here(repository):
+        if not self.loads.is_on_disk(repository):
             return []
         packs = repository.open(self._pack_cache)
         return [oid for oid in oids if oid in packs]
@@ -208,17 +208,17 @@ class Reads:
         """
         return self._readers[group].snapshot(repository_id)
 
-    def apart(
+    def synthetic_view(
         self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
     ) -> RepositoryView:
         """Builds a temporary repository view, as for a preview, whose packs belong to no stored
         repository and stay out of the shared caches.
         """
-        packs = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX, needs_budget=True)
+        packs = PackCache(cache_bytes_max=_SYNTHETIC_CACHE_BYTES_MAX, needs_budget=True)
         peeled = PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
         view = RepositoryView(path, snapshot, layout, packs, self.loads, tables, self._hidden)
-        view.is_apart = True
+        view.is_synthetic = True
         return view
 
     async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
@@ -380,7 +380,7 @@ class Reads:
         """
         return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
-    async def named_before(
+    async def former_tips(
         self, view: RepositoryView, oids: Collection[bytes] | None, age_s: float, since_ms: int
     ) -> list[bytes]:
         """Returns those `oids` that a visible ref recently pointed to before it moved; if `oids` is

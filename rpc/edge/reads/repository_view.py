@@ -59,7 +59,7 @@ class Foreign(NamedTuple):
     oid: bytes
 
 
-class Then(NamedTuple):
+class PastState(NamedTuple):
     """A repository's metadata and refs at an earlier revision.
 
     It refers to no packs, so it stays valid when the repository's packs are replaced.
@@ -126,7 +126,7 @@ class RepositoryView:
         self.is_being_opened = False  # a thread opens its packs; see `Reads.are_open`
         self.fits_path = False  # it is known to be no older than its rename; see `Reads.find`
         self.hides_refs = False  # from a caller of the API
-        self.is_apart = False  # a preview, which the state does not have
+        self.is_synthetic = False  # a preview, which the state does not have
         self.history_id = self.row.repository_id  # of the repository whose past refs count
         self.since_ms = 0  # only the refs after this time count for the caller of the API
         self.uncounted_refs: tuple[bytes, ...] = ()  # prefixes of the refs that never count for it
@@ -182,8 +182,8 @@ class RepositoryView:
 
     @property
     def packs(self) -> PackSet:
-        """All objects at this revision. Opens pack indexes, and raises as `require_lease`."""
-        self.require_lease()
+        """All objects at this revision. Opens pack indexes, and raises as `require_pinned`."""
+        self.require_pinned()
         packs = self._packs
         if packs is not None:  # who has the lock may hold it for long
             return packs
@@ -199,11 +199,11 @@ class RepositoryView:
                 self._on_open(self)
             return packs
 
-    def require_lease(self) -> None:
+    def require_pinned(self) -> None:
         """Raises NeedsLoad unless the view's packs are pinned on this disk; `States.in_thread` then
         loads them from cold storage. Below `run_with_budget` it raises TooMuchWork instead.
         """
-        if not self._loads.is_leased(self._own_packs):
+        if not self._loads.is_pinned(self._own_packs):
             leave_event_loop()
             raise NeedsLoad(self._own_packs)
 
@@ -260,12 +260,12 @@ class RepositoryView:
         spend(len(self.refs) / _REFS_PER_STEP)
 
     @property
-    def knows_refs(self) -> bool:
+    def has_cached_refs(self) -> bool:
         """Whether the list of all refs (`refs_view`) is cached, so getting it reads nothing."""
         return self._refs_view is not None
 
     @property
-    def knows_git_view(self) -> bool:
+    def has_cached_git_view(self) -> bool:
         """Whether the list of refs that git clients may see (`git_view`) is cached."""
         return self._git_view is not None
 
@@ -324,9 +324,9 @@ class RepositoryView:
         name = self.head if name == b"HEAD" else name
         return None if is_hidden(name, self._hidden) else self.refs.get(name)
 
-    def then(
+    def past_state(
         self, incarnation: int, counter: int, head: bytes, former: Mapping[bytes, bytes | None]
-    ) -> Then:
+    ) -> PastState:
         """Builds the repository's state at an earlier revision, from the former values of its refs.
 
         Reads packs.
@@ -346,7 +346,7 @@ class RepositoryView:
             {name: (oid, peeled.get(oid)) if oid else None for name, oid in values.items()}
         )
         origin = RefsOrigin(row.repository_id, incarnation, counter, self._generation)
-        return Then(row, StoredTable(origin, table, 0))
+        return PastState(row, StoredTable(origin, table, 0))
 
 
 class DerivedView(RepositoryView):
@@ -367,7 +367,7 @@ class DerivedView(RepositoryView):
 class PastView(DerivedView):
     """A repository view with the refs of an earlier revision and the packs of the present."""
 
-    def __init__(self, present: RepositoryView, moment: Moment, then: Then) -> None:
+    def __init__(self, present: RepositoryView, moment: Moment, then: PastState) -> None:
         super().__init__(present)
         self.address = f"{present.path}{AT}{moment}"
         self.row, self.stored = then

@@ -70,7 +70,7 @@ class StaleReads:
         self.superseded_by = 0  # a later timeline; likewise
         self._is_fence_settled = False  # the core has asked the archive, or has given up
 
-    def note_fence(self, status: core_pb2.CoreStatus) -> None:
+    def note_superseded(self, status: core_pb2.CoreStatus) -> None:
         """Records whether the core reports its cluster as superseded."""
         self.superseded_by = status.condition.superseded_by
         # The core starts its fence together with its groups.
@@ -84,7 +84,7 @@ class StaleReads:
         """
         while self.superseded_by or not self._is_fence_settled:
             status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
-            self.note_fence(status)
+            self.note_superseded(status)
             if self.superseded_by:
                 raise superseded_error(self.superseded_by)
             if not status.condition.awaits_archive:
@@ -196,7 +196,11 @@ class StaleReads:
                         self._note_confirmed(asked_ms)
                     return True
                 # A voter that waits for a pack must not take a short election for an outage.
-                is_due = read.done() or self.is_learner or confirmations.silent_s >= patience_s
+                is_due = (
+                    read.done()
+                    or self.is_learner
+                    or confirmations.since_last_answer_s >= patience_s
+                )
                 if is_due and await self._is_fit():
                     return False
                 if read.done():

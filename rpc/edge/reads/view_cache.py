@@ -78,7 +78,7 @@ class ViewCache:
             if self._views.get(view.repository_id) is view:
                 self._hold(view)
 
-    def let_go(self, packs: Set[PackFile]) -> None:
+    def close_packs(self, packs: Set[PackFile]) -> None:
         """Makes every cached view close these packs."""
         with self._lock:
             for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:

@@ -32,7 +32,7 @@ _NAME_PARTS_MAX = 64  # of a ref's name; each costs three lookups on the event l
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Located:
+class CommitAndPath:
     """The commit and file path that a URL's `REV/PATH` names. The path may not exist."""
 
     commit: bytes
@@ -43,10 +43,10 @@ class Located:
 
 def default_name(view: RepositoryView) -> bytes:
     """Returns the name of the default branch for use in a URL."""
-    return spelling(view, view.head) if view.head in view.refs else b"HEAD"
+    return url_name(view, view.head) if view.head in view.refs else b"HEAD"
 
 
-def spelling(view: RepositoryView, ref: bytes) -> bytes:
+def url_name(view: RepositoryView, ref: bytes) -> bytes:
     """Returns a ref's name for use in a URL: the short name, unless that is ambiguous."""
     short = ref.removeprefix(b"refs/heads/" if ref.startswith(b"refs/heads/") else b"refs/tags/")
     return short if list(_refs_at_start(view, short)) == [(short, ref)] else ref
@@ -69,7 +69,7 @@ class VisibleCommits:
         self._history = history
         self._api = api
 
-    async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> Located:
+    async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> CommitAndPath:
         """Resolves a URL's `REV/PATH`, such as `main/Makefile`, to a commit that the caller may
         see and a file path; an empty text is HEAD. Raises NotFound, InvalidArgument.
         """
@@ -84,7 +84,7 @@ class VisibleCommits:
         name, ref = found[0] if found else (text.partition(b"/")[0], b"")
         return await self._located(view, name, ref, text[len(name) :].strip(b"/"), may_write)
 
-    async def named(self, view: RepositoryView, name: bytes, *, may_write: bool) -> Located:
+    async def named(self, view: RepositoryView, name: bytes, *, may_write: bool) -> CommitAndPath:
         """Resolves a git revision without a file path to a commit that the caller may see; an empty
         name is HEAD. Raises as `locate`.
         """
@@ -109,7 +109,7 @@ class VisibleCommits:
     async def _located(
         self, view: RepositoryView, name: bytes, ref: bytes, path: bytes, may_write: bool,
         peels: bool = True,
-    ) -> Located:  # fmt: skip
+    ) -> CommitAndPath:  # fmt: skip
         base = _without_steps(name)
         steps, is_id = name[len(base) :], _is_id(view, base)
         if base == b"HEAD":
@@ -137,7 +137,7 @@ class VisibleCommits:
             return revisions.peel(history, found, COMMIT)[0]
 
         commit = await self._history.read(view, follow, small=True)
-        return Located(commit, path, name, b"" if steps else ref)
+        return CommitAndPath(commit, path, name, b"" if steps else ref)
 
     async def _fetchable(self, view: RepositoryView, digits: bytes) -> bytes | None:
         """The one commit with these first digits that a fetch would give."""

@@ -22,7 +22,7 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.lfs.content import LfsFile, checked_oid
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.links import lfs_url
-from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
+from quorepo.rpc.edge.lfs.locks import LfsLocks, locked_at, locked_message
 from quorepo.rpc.edge.lfs.tokens import Operation, TransferTokens
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.record import Change, current_change
@@ -165,7 +165,7 @@ class LfsCommand:
             open_it = files.writable if self.operation == "upload" else files.readable
             view = await open_it(path)
             resource = Resource(path, "" if view is None else view.repository_id)
-            ticket = await self.parts.tokens.header_for(self.identity, resource, self.operation)
+            ticket = await self.parts.tokens.issue_headers(self.identity, resource, self.operation)
         href = lfs_url(self.parts.advertise.base_url, path)
         response = {"href": href, "header": ticket.header, "expires_in": _LOGIN_REUSE_S}
         return json.dumps(response).encode() + b"\n"
@@ -279,7 +279,7 @@ class _Transfer:
         return (
             answer(201, _lock_arguments(lock))
             if is_new
-            else answer(409, _lock_arguments(lock), [in_the_way(lock)])
+            else answer(409, _lock_arguments(lock), [locked_message(lock)])
         )
 
     async def _unlock(self, request: Request) -> bytes:

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
-from quorepo.rpc.edge.http.byte_ranges import asked_range, content_range
+from quorepo.rpc.edge.http.byte_ranges import content_range, requested_range
 from quorepo.rpc.edge.http.checked_files import (
     CheckedFiles,
     RawFile,
@@ -30,7 +30,7 @@ from quorepo.rpc.edge.http.checked_files import (
 )
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.memory_caches import MemoryCaches
-from quorepo.rpc.edge.reads.archives import Archive, bring_lfs_files, lfs_contents
+from quorepo.rpc.edge.reads.archives import Archive, download_lfs_files, lfs_contents
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.reads import Reads
@@ -147,7 +147,7 @@ class Downloads:
     async def _lfs_file(self, page: RepositoryPage, pointer: Pointer) -> AsyncIterator[RawFile]:
         view, files = page.view, self.lfs_files
         async with self.slots.take("LFS files"):
-            await bring_lfs_files(self.reads, view, {pointer.oid: pointer.size})
+            await download_lfs_files(self.reads, view, {pointer.oid: pointer.size})
             async with (
                 files.transfer_slots.take("download"),
                 files.open_in(view, pointer.oid) as file,
@@ -304,7 +304,7 @@ def _asked_part(page: RepositoryPage, tag: str, size: int) -> range | None:
     """Returns the requested byte range; None for the whole file, as after a stale If-Range."""
     request = page.request
     is_same = request.headers.get("If-Range") in (None, f'"{tag}"')
-    return asked_range(request, size) if is_same and size and request.method == "GET" else None
+    return requested_range(request, size) if is_same and size and request.method == "GET" else None
 
 
 def _require_safe_stream(page: RepositoryPage) -> None:

@@ -9,7 +9,7 @@ import re
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.objects import Entry
-from quorepo.rpc.edge.reads.visible_commits import Located, VisibleCommits, spelling
+from quorepo.rpc.edge.reads.visible_commits import CommitAndPath, VisibleCommits, url_name
 from quorepo.rpc.edge.web.page import RepositoryPage
 from quorepo.rpc.edge.web.submodules import Submodule, submodules
 from quorepo.storage.errors import NotFound
@@ -184,10 +184,10 @@ class LocationResolver:
         return await self.history.read(page.view, locate, small=True)
 
 
-def _root(history: History, page: RepositoryPage, found: Located) -> TreeLocation:
+def _root(history: History, page: RepositoryPage, found: CommitAndPath) -> TreeLocation:
     revision = found.name
     if revision == b"HEAD" and found.ref:
-        revision = spelling(page.view, found.ref)
+        revision = url_name(page.view, found.ref)
     root = history.root_of(found.commit)[1]
     top = Entry(b"", b"", objects.TREE_MODE, root)
     return TreeLocation(page, found.commit, revision, found.ref, root, top)

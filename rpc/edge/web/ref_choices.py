@@ -7,7 +7,7 @@ import re
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
-from quorepo.rpc.edge.reads.visible_commits import spelling
+from quorepo.rpc.edge.reads.visible_commits import url_name
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.packs.packfile import COMMIT
 
@@ -26,7 +26,7 @@ async def ref_choices(states: States, view: RepositoryView) -> dict[str, list[tu
     def chosen() -> dict[str, list[tuple[bytes, bytes]]]:
         refs = view.encoded(_KEY, lambda shown: _first_refs(view, shown)).split()
         return {
-            kind: [(r.removeprefix(start), spelling(view, r)) for r in refs if r.startswith(start)]
+            kind: [(r.removeprefix(start), url_name(view, r)) for r in refs if r.startswith(start)]
             for kind, start in (("branches", b"refs/heads/"), ("tags", b"refs/tags/"))
         }
 

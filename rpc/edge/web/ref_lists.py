@@ -19,7 +19,7 @@ from quorepo.rpc.edge.reads.objects import normal_path
 from quorepo.rpc.edge.reads.ref_changes import LoggedChange, Start, are_forced, logged_changes
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
-from quorepo.rpc.edge.reads.visible_commits import spelling
+from quorepo.rpc.edge.reads.visible_commits import url_name
 from quorepo.rpc.edge.web.commit_summaries import (
     CommitSummary,
     TagSummary,
@@ -171,7 +171,7 @@ def _listed(history: History, view: RepositoryView, prefix: bytes, row: RefRow) 
     return ListedRef(
         name,
         name.removeprefix(prefix),
-        spelling(view, name),
+        url_name(view, name),
         listed_summary_of(history, peeled or oid) if is_commit else None,
         tag_summary_of(history, oid) if peeled else None,
     )

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.access.credential_expiry import expiring_credentials_job
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.core_client.client import Core, CoreClient
-from quorepo.rpc.edge.fronts.api_calls import CallSpreader
+from quorepo.rpc.edge.fronts.api_calls import CallForwarder
 from quorepo.rpc.edge.fronts.edge_calls import EdgeCalls
 from quorepo.rpc.edge.fronts.handover import SSH, Endpoint
 from quorepo.rpc.edge.fronts.link import Handlers, Link
@@ -217,7 +217,7 @@ class Edge:
     ) -> GrpcServer:
         """Creates the gRPC server of the public API."""
         if self.fronts.count:
-            spreader = CallSpreader(
+            spreader = CallForwarder(
                 self.fronts, self.api.methods, self.base.stopping, self.base.metrics, self.config
             )
             self.api.methods.passed_on = spreader.handlers()

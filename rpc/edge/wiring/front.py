@@ -12,13 +12,13 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.fronts import messages
-from quorepo.rpc.edge.fronts.api_calls import PassedCalls
+from quorepo.rpc.edge.fronts.api_calls import ForwardedCalls
 from quorepo.rpc.edge.fronts.front_calls import ForwardedRefusals, FrontCalls
-from quorepo.rpc.edge.fronts.handover import Handover, Joined
+from quorepo.rpc.edge.fronts.handover import EdgeConnection, Handover
 from quorepo.rpc.edge.fronts.link import Handlers, Link
 from quorepo.rpc.edge.fronts.relay import Relay
 from quorepo.rpc.edge.fronts.remote_parts import (
-    NoSources,
+    NoUpstream,
     RemoteBuilds,
     RemoteLogins,
     RemoteReadSlots,
@@ -76,7 +76,7 @@ class Front:
     fetch: FetchParts
     lfs: LfsParts
     handover: Handover
-    sources: NoSources
+    sources: NoUpstream
     read_slots: ReadSlots
     methods: Methods
     ssh_routing: SshRouting
@@ -129,12 +129,12 @@ class Front:
         )
 
 
-def wire_front(base: BaseParts, joined: Joined, front_count: int) -> Front:
+def wire_front(base: BaseParts, joined: EdgeConnection, front_count: int) -> Front:
     """Builds all components of a front that has joined its edge. No job or server runs yet."""
     config = base.member_settings.config
     link = joined.link
     replica = wire_replica(config, base)
-    sources = NoSources(replica.directory)
+    sources = NoUpstream(replica.directory)
     replica.reads.sources = sources
     replica.directory.polls_for_use = False
     replica.loads.cold_slot = lambda: link.holding(messages.TakeSlot("load"))
@@ -155,7 +155,7 @@ def wire_front(base: BaseParts, joined: Joined, front_count: int) -> Front:
     ssh_routing = SshRouting(ssh_commands, joined.handover, link, sources)
     handlers: Handlers = {
         **_front_calls(config, base, replica, access, link, refusals).handlers,
-        **PassedCalls(access.logins, methods).handlers,
+        **ForwardedCalls(access.logins, methods).handlers,
         messages.ChannelData: ssh_routing.write,
     }
     return Front(

@@ -160,7 +160,7 @@ def connect_gauges(
 ) -> None:
     """Gives the edge's Prometheus gauges the functions that read their values at a scrape."""
     metrics = base.metrics
-    metrics.cache_answers.set_function(lambda: replica.fetch_cache.answers_held)
+    metrics.cache_answers.set_function(lambda: replica.fetch_cache.pack_count)
     metrics.cache_bytes.set_function(lambda: replica.fetch_cache.bytes_held)
     metrics.workers_busy.set_function(lambda: pools.workers.running)
     metrics.workers_queue.set_function(lambda: pools.workers.queued)

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.folder_tallies import FolderTallies, Tally
+from quorepo.rpc.edge.reads.folder_tallies import FolderUsage, FolderUsageTracker
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request
@@ -67,7 +67,9 @@ class QuotaExceeded(PermissionDenied):
 
 
 # Checks portions of files against tallies, and may reserve those that fit.
-_FindRefusals = Callable[[FolderTallies, Iterable[Mapping[bytes, int]]], list[QuotaExceeded | None]]
+_FindRefusals = Callable[
+    [FolderUsageTracker, Iterable[Mapping[bytes, int]]], list[QuotaExceeded | None]
+]
 
 
 class _Writer(NamedTuple):
@@ -104,14 +106,14 @@ class Quotas:
         self._reads = reads
         self._tasks = tasks
         self._metrics = metrics
-        self._tallies = FolderTallies()
+        self._tallies = FolderUsageTracker()
         self._file = reads.states.layout(GROUP_DIRECTORY).quota_totals
         self._saved = load_totals(self._file)
         if self._saved and self._saved.generations != self._generations():
             self._saved = None  # a repair may have replaced the rows that were counted
         self._counted_generations: tuple[int, ...] = ()
         # Upper bounds of the tallies, until their first count has ended.
-        self._bounds = FolderTallies(self._saved) if self._saved else None
+        self._bounds = FolderUsageTracker(self._saved) if self._saved else None
         self._held: dict[str, _Held] = collections.defaultdict(_Held)
         self._lock = asyncio.Lock()
         self._folders: set[str] = set()  # that had quotas at the log index `_rules_index`
@@ -196,7 +198,7 @@ class Quotas:
         await self._reads.states.confirm()
 
         def find_refusals(
-            tallies: FolderTallies, portions: Iterable[Mapping[bytes, int]]
+            tallies: FolderUsageTracker, portions: Iterable[Mapping[bytes, int]]
         ) -> list[QuotaExceeded | None]:
             held = {folder: self._release(tallies, folder, ended) for folder in folders}
             found = []
@@ -339,7 +341,7 @@ class Quotas:
     def _stored(self, path: str) -> list[Quota]:
         return _quotas(self._directory.rows(access.policies_on, RULE, Resource(path).scopes))
 
-    def _release(self, tallies: FolderTallies, folder: str, ended: Collection[_Writer]) -> int:
+    def _release(self, tallies: FolderUsageTracker, folder: str, ended: Collection[_Writer]) -> int:
         """Frees the space of the writes that are counted or over. Returns the bytes still held."""
         held, counted = self._held[folder], tallies.by_folder[folder].sizes
         held.files = {k: v for k, v in held.files.items() if k not in counted and v[0] not in ended}
@@ -353,7 +355,7 @@ class Quotas:
 
     def _hold(
         self,
-        tallies: FolderTallies,
+        tallies: FolderUsageTracker,
         folder: str,
         writer: _Writer,
         path: str,
@@ -370,7 +372,7 @@ class Quotas:
 
     def _refusal(
         self,
-        tallies: FolderTallies,
+        tallies: FolderUsageTracker,
         quotas: Iterable[Quota],
         held_bytes: Mapping[str, int],
         path: str,
@@ -406,7 +408,7 @@ def _quotas(rows: Iterable[PolicyRow]) -> list[Quota]:
     ]
 
 
-def _new_to(tally: Tally, files: Mapping[bytes, int]) -> dict[bytes, int]:
+def _new_to(tally: FolderUsage, files: Mapping[bytes, int]) -> dict[bytes, int]:
     return {digest: size for digest, size in files.items() if digest not in tally.sizes}
 
 

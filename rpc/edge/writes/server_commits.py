@@ -28,7 +28,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.query_workers import QueryWorkers, took_too_long
+from quorepo.rpc.edge.reads.query_workers import QueryWorkers, timeout_error
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
@@ -472,7 +472,7 @@ class Operations:
             if error.limit != "limits.worker_timeout_s":
                 raise
             api = self._api
-            raise took_too_long(api, "the operation", timeout_s, "read_timeout_s") from None
+            raise timeout_error(api, "the operation", timeout_s, "read_timeout_s") from None
 
     def _merge_folder(self) -> Path:
         return self._node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"

@@ -36,7 +36,7 @@ def test_no_cookie_or_transfer_token_is_made_without_a_credential(api, node, tea
     with pytest.raises(PermissionDenied):
         node.do(node.edge.access.cookies.sealed(ANONYMOUS))
     with pytest.raises(PermissionDenied):
-        node.do(node.edge.access.lfs_tokens.header_for(ANONYMOUS, resource, "download"))
+        node.do(node.edge.access.lfs_tokens.issue_headers(ANONYMOUS, resource, "download"))
 
 
 def test_a_token_whose_cookies_would_not_fit_into_a_header_gets_none(api, node, team):

@@ -168,14 +168,14 @@ def test_a_purge_names_all_copies_and_its_repeat_the_forks(api, client, work):
 def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     edge = api.under_test.edge
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
-    assert edge.replica.fetch_cache.answers_held
+    assert edge.replica.fetch_cache.pack_count
     assert list(client.commits.list(APP, "main"))
     assert edge.content.history._caches
     of_pages = ResultCache(edge.base.memory, 10_000)
     of_pages.keep("file", "secret", 6)
     client.repositories.purge(client.repositories.delete(APP).repository_id)
     with api.under_test.running(edge.fetch.fetches.job()):
-        eventually(lambda: not edge.replica.fetch_cache.answers_held)
+        eventually(lambda: not edge.replica.fetch_cache.pack_count)
     assert not edge.fetch.small_replies.bytes_held
     assert not edge.content.history._caches
     assert not of_pages.bytes_held

@@ -16,8 +16,8 @@ from support.git import WorkTree, clone, git
 from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache, FetchFiles
-from quorepo.rpc.edge.fetch.fetch_keys import answer_key, negotiation_key
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles, ResponsePack
+from quorepo.rpc.edge.fetch.fetch_keys import negotiation_key, pack_key
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
@@ -267,7 +267,7 @@ class Sink:
         raise AssertionError
 
 
-async def send(sink: Sink, request: FetchRequest, answer: Answer, before: bytes) -> None:
+async def send(sink: Sink, request: FetchRequest, answer: ResponsePack, before: bytes) -> None:
     """As rpc/edge/fetch/fetch_handler.py does it."""
     data = small_reply(request, answer, before)
     await (send_pack(sink, request, answer, before) if data is None else sink.write_last(data))
@@ -292,7 +292,7 @@ def test_frames_carry_every_byte_in_order(
 
     async def scenario() -> None:
         size = len(sent) + (0 if sealed else 20)
-        answer = Answer(size, 1, parts, second, 9, SHA1, sealed, file_crc32=zlib.crc32(sent))
+        answer = ResponsePack(size, 1, parts, second, 9, SHA1, sealed, file_crc32=zlib.crc32(sent))
         request = FetchRequest(2, (b"x" * 20,), side_band=side_band)
         await send(sink, request, answer, b"0008NAK\n")
 
@@ -315,14 +315,14 @@ def test_a_stored_pack_that_is_gone_is_told(tmp_path: Path) -> None:
     async def scenario() -> None:
         gone, sink = tmp_path / "gone", Sink()
         request = FetchRequest(2, (b"x" * 20,), side_band=65520)
-        answer = Answer(9, 1, ((gone, 0, 9),), gone, 0, SHA1, True)
+        answer = ResponsePack(9, 1, ((gone, 0, 9),), gone, 0, SHA1, True)
         with pytest.raises(DamagedPack):
             await send(sink, request, answer, b"before")
         gone.write_bytes(b"short")
         with pytest.raises(DamagedPack):
             await send(sink, request, answer, b"before")
         assert not sink.writes, "the answer can be made anew"
-        large = Answer(300_000, 1, ((gone, 0, 300_000),), gone, 0, SHA1, True)
+        large = ResponsePack(300_000, 1, ((gone, 0, 300_000),), gone, 0, SHA1, True)
         with pytest.raises(Unavailable):
             await send(sink, request, large, b"before")
 
@@ -334,25 +334,23 @@ def test_keys_tell_apart_all_that_matters_and_nothing_else() -> None:
     plain = FetchRequest(2, (a, b), ofs_delta=True)
     same = FetchRequest(0, (b, a), (b"c" * 20,), ofs_delta=True, agent="git/oxide-1", side_band=999)
     nothing = Negotiation()
-    assert answer_key(seen, plain, nothing) == answer_key(seen, same, nothing)
+    assert pack_key(seen, plain, nothing) == pack_key(seen, same, nothing)
     others = [
-        answer_key(b"other", plain, nothing),
-        answer_key(seen, FetchRequest(2, (a,), ofs_delta=True), nothing),
-        answer_key(seen, FetchRequest(2, (a, b)), nothing),
-        answer_key(
-            seen, FetchRequest(2, (a, b), ofs_delta=True, thin_pack=True), Negotiation((b,))
-        ),
-        answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, include_tag=True), nothing),
-        answer_key(seen, FetchRequest(2, (a, b), ofs_delta=True, client_shallow=(a,)), nothing),
-        answer_key(seen, FetchRequest(2, (a,), ofs_delta=True), Negotiation((b,))),
-        answer_key(seen, plain, Negotiation((b,))),
-        answer_key(seen, plain, Negotiation((), False, (b,))),
-        answer_key(seen, plain, Negotiation((), False, (), (b,))),
+        pack_key(b"other", plain, nothing),
+        pack_key(seen, FetchRequest(2, (a,), ofs_delta=True), nothing),
+        pack_key(seen, FetchRequest(2, (a, b)), nothing),
+        pack_key(seen, FetchRequest(2, (a, b), ofs_delta=True, thin_pack=True), Negotiation((b,))),
+        pack_key(seen, FetchRequest(2, (a, b), ofs_delta=True, include_tag=True), nothing),
+        pack_key(seen, FetchRequest(2, (a, b), ofs_delta=True, client_shallow=(a,)), nothing),
+        pack_key(seen, FetchRequest(2, (a,), ofs_delta=True), Negotiation((b,))),
+        pack_key(seen, plain, Negotiation((b,))),
+        pack_key(seen, plain, Negotiation((), False, (b,))),
+        pack_key(seen, plain, Negotiation((), False, (), (b,))),
     ]
     for limit in (0, 5):
         bound = FetchRequest(2, (a, b), ofs_delta=True, filter=ObjectFilter(limit))
-        others.append(answer_key(seen, bound, nothing))
-    assert len({answer_key(seen, plain, nothing), *others}) == 1 + len(others)
+        others.append(pack_key(seen, bound, nothing))
+    assert len({pack_key(seen, plain, nothing), *others}) == 1 + len(others)
     deeper = FetchRequest(2, (a, b), ofs_delta=True, depth=3)
     keys = {negotiation_key(s, r, ()) for s in (seen, b"o") for r in (plain, deeper)}
     assert len(keys) == 4
@@ -520,7 +518,7 @@ def test_a_fetch_of_one_commit_needs_no_worker(
 def test_a_trailer_is_computed_again_only_after_a_failure(tmp_path: Path) -> None:
     async def scenario() -> None:
         file = tmp_path / "pack"
-        answer = Answer(24, 1, ((file, 0, 4),), file, 4, SHA1, False)
+        answer = ResponsePack(24, 1, ((file, 0, 4),), file, 4, SHA1, False)
         answer.start_trailer()
         with pytest.raises(Unavailable, match="is gone"):
             await answer.trailer()

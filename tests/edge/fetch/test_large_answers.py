@@ -15,7 +15,7 @@ from aiohttp.test_utils import RawTestServer
 from support.waiting import PATIENCE_S
 
 from quorepo.rpc.edge.fetch import read_ahead
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_cache import ResponsePack
 from quorepo.rpc.edge.fetch.pack_stream import send_pack
 from quorepo.rpc.edge.http import sendfile
 from quorepo.rpc.edge.http.smart_http import HttpReply
@@ -34,7 +34,7 @@ def answer(tmp_path):
     file, size = tmp_path / "pack", 10_000_000
     file.write_bytes(random.Random(1).randbytes(size))
     parts = ((file, 0, 12), (file, 12, 1_500_001), (file, 1_500_001, size))
-    return Answer(size + 20, 1, parts, file, 0, ObjectFormat.SHA1, False)
+    return ResponsePack(size + 20, 1, parts, file, 0, ObjectFormat.SHA1, False)
 
 
 async def download(answer, socket_bytes=1 << 20, ended_by=()):
@@ -102,7 +102,7 @@ def test_a_file_that_is_too_short_ends_the_answer(answer):
 
 
 async def test_one_thread_hashes_an_answer_for_all_its_clones(answer, monkeypatch):
-    hashes = noting(monkeypatch, Answer, "_hash")
+    hashes = noting(monkeypatch, ResponsePack, "_hash")
     await asyncio.gather(download(answer), download(answer))
     await download(answer)
     ((thread, _),) = hashes

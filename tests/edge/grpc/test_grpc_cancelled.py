@@ -143,7 +143,7 @@ def test_a_failed_pack_fails_the_call_of_a_client_without_side_band(
     """A trailer would tell the client that the answer is whole."""
     work.commit("no cached answer has this commit")
     work.git("push", "--quiet", api.under_test.url(PATH), "main")
-    monkeypatch.setattr(FetchHandler, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(FetchHandler, "_pack_on_loop", Mock(return_value=None))
     monkeypatch.setattr(
         FetchHandler, "_build", AsyncMock(side_effect=Unavailable("the worker died"))
     )

@@ -21,7 +21,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.edge.reads.query_workers import took_too_long
+from quorepo.rpc.edge.reads.query_workers import timeout_error
 from quorepo.storage.errors import LimitExceeded
 from quorepo.v1 import (
     blob_pb2,
@@ -226,10 +226,10 @@ def test_a_node_serves_only_so_many_calls_at_a_time(tmp_path: Path) -> None:
 def test_a_read_is_told_whose_time_was_over() -> None:
     """The caller's own deadline was told as api.read_timeout_s, which an operator should raise."""
     api = ApiSection(read_timeout_s=60)
-    limit = took_too_long(api, "the question", 60, "read_timeout_s")
+    limit = timeout_error(api, "the question", 60, "read_timeout_s")
     assert isinstance(limit, LimitExceeded)
     assert limit.limit == "api.read_timeout_s"
-    deadline = took_too_long(api, "the question", 9.75, "read_timeout_s")
+    deadline = timeout_error(api, "the question", 9.75, "read_timeout_s")
     assert (deadline.reason, deadline.conclusion) == ("DEADLINE_EXCEEDED", "rejected")
     assert "9.75 s that the call's deadline left" in str(deadline)
 

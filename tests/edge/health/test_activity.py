@@ -32,7 +32,7 @@ from support.waiting import eventually
 
 from quorepo import Client, errors
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, ResponsePack
 from quorepo.rpc.edge.health.activity import SIGN_IN_SCHEME
 from quorepo.rpc.edge.request import request_context
 from quorepo.storage.git.protocol.receive_pack import ReceivePackParser
@@ -239,7 +239,7 @@ def test_a_push_that_has_proposed_runs_on_and_the_admin_is_told(
 
 @doors
 @pytest.mark.parametrize(
-    "step", [(FetchCache, "build"), (Answer, "trailer")], ids=["build", "send"]
+    "step", [(FetchCache, "build"), (ResponsePack, "trailer")], ids=["build", "send"]
 )
 def test_a_cancelled_clone_gets_the_message(
     api, client, work, path, start_git, monkeypatch, tmp_path, via, step

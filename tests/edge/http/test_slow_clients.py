@@ -142,7 +142,7 @@ async def test_an_answer_that_grows_into_the_reserve_is_given_up(tmp_path: Path)
             ended.set()
 
     with pytest.raises(StorageFull, match=RESERVE_KEY):
-        await cache.within_reserve(full_disk(tmp_path), file, endless())
+        await cache.run_with_space_check(full_disk(tmp_path), file, endless())
     assert ended.is_set()
 
 

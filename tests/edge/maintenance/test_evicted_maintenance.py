@@ -40,7 +40,7 @@ def test_only_a_repository_with_too_many_packs_is_loaded_and_a_warm_one_is_not_l
     evict(server, "cold")
     crowded = evict(server, "crowded")
     for group, repository_id in list(server.edge.replica.loads._leases):
-        server.edge.replica.loads.give_up(group, repository_id)
+        server.edge.replica.loads.expire_pin(group, repository_id)
     search(server)
     assert {request.repository_id for request in server.core.tier.requests} == {crowded}
     assert max(len(packs_of(server, path)) for path in ("crowded", "warm")) <= 3

@@ -7,7 +7,7 @@ from support.git import git
 from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.fronts.remote_parts import NoSources
+from quorepo.rpc.edge.fronts.remote_parts import NoUpstream
 from quorepo.types import MirrorFolder
 
 
@@ -35,5 +35,5 @@ def test_a_front_never_lists_stale_refs(api, old, team, tmp_path, monkeypatch, w
         commit = old.work.commit("more")
         old.push("main")
         assert commit in git("ls-remote", url, environment=environment).stdout
-    monkeypatch.setattr(NoSources, "is_plain", lambda *_: True)  # as just before a rename
+    monkeypatch.setattr(NoUpstream, "is_plain", lambda *_: True)  # as just before a rename
     assert git("ls-remote", url, environment=environment, check=False).returncode

@@ -107,7 +107,7 @@ async def test_a_flood_of_loads_does_not_queue_before_another_users_load(tmp_pat
     core.load = lambda request, _: asked.append(request.repository_id) or asyncio.Event().wait()
     for user in ["flood"] * 40 + ["other"]:
         with counted_as(user):
-            load = loads.need_lfs(GroupLayout(tmp_path, 1), user, [bytes(32)])
+            load = loads.load_lfs(GroupLayout(tmp_path, 1), user, [bytes(32)])
             tasks.append(asyncio.create_task(load))
     await asyncio.sleep(0)
     for task in tasks:
@@ -330,14 +330,14 @@ def test_an_lfs_file_that_is_evicted_before_it_is_open_is_loaded_again(
 ):
     lfs, loads = Lfs(server.address, pushed), server.edge.replica.loads
     lfs.upload(b"twice")
-    need_lfs = loads.need_lfs
+    load_lfs = loads.load_lfs
 
     async def load_and_lose(layout, repository_id, oids):
-        await need_lfs(layout, repository_id, oids)
-        monkeypatch.setattr(loads, "need_lfs", need_lfs)
+        await load_lfs(layout, repository_id, oids)
+        monkeypatch.setattr(loads, "load_lfs", load_lfs)
         tier.take_away(repository_id)
 
-    monkeypatch.setattr(loads, "need_lfs", load_and_lose)
+    monkeypatch.setattr(loads, "load_lfs", load_and_lose)
     evict(server, pushed)
     assert lfs.download(b"twice") == b"twice"
     assert [len(one.lfs_oids) for one in tier.requests] == [1, 1]

@@ -69,7 +69,7 @@ def test_the_answer_to_many_haves_is_made_in_a_thread(
 
         return tell
 
-    for name in ("fetch_preamble", "answer_key"):
+    for name in ("fetch_preamble", "pack_key"):
         monkeypatch.setattr(fetch_handler, name, told(name, getattr(fetch_handler, name)))
     haves = [first, *(f"{number:040x}" for number in range(1500))]
     lines = [f"want {work.head()}", *(f"have {oid}" for oid in haves)]
@@ -78,5 +78,5 @@ def test_the_answer_to_many_haves_is_made_in_a_thread(
     answer = request(api.under_test, "POST", f"/{path}/git-upload-pack", body + b"0000", headers)
     assert f"ACK {first}".encode() in answer.body
     assert b"PACK" in answer.body
-    assert set(threads) == {"fetch_preamble", "answer_key"}
+    assert set(threads) == {"fetch_preamble", "pack_key"}
     assert all(name.startswith("reads") for name in threads.values()), threads

@@ -260,8 +260,8 @@ def test_a_moment_that_was_shown_gets_no_later_change(own, oids):
 
 
 def test_the_requests_of_a_clone_share_the_work_despite_pushes(repo, oids, monkeypatch):
-    calls, real = [], MomentHistory.then
-    monkeypatch.setattr(MomentHistory, "then", lambda self: calls.append(1) or real(self))
+    calls, real = [], MomentHistory.past_state
+    monkeypatch.setattr(MomentHistory, "past_state", lambda self: calls.append(1) or real(self))
     first = refs_of(repo.url("1.1"))
     repo.set(MAIN, oids[1])
     assert (refs_of(repo.url("1.1")), len(calls)) == (first, 1)

@@ -207,7 +207,7 @@ def test_a_failed_pack_ends_the_session_of_a_client_without_side_band(
     head = work.commit("first")
     work.git("push", "--quiet", ssh.server.url(path), "main")
     build = AsyncMock(side_effect=Unavailable("the worker died"))
-    monkeypatch.setattr(FetchHandler, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(FetchHandler, "_pack_on_loop", Mock(return_value=None))
     monkeypatch.setattr(FetchHandler, "_build", build)
     command = [*ssh_command(ssh.keys["read"]), "-p", ssh.port, "git@127.0.0.1",
                f"git-upload-pack '/{path}'"]  # fmt: skip

@@ -147,7 +147,7 @@ def _name(name: bytes, kind: str) -> bytes:
     return name if name.startswith(b"refs/") else _PREFIXES[kind] + name
 
 
-def answered(change: Change, response: Any) -> None:
+def describe_response(change: Change, response: Any) -> None:
     """Adds to the audit record what only the response reveals, such as that nothing changed."""
     if isinstance(response, operation_pb2.MergeResponse):
         is_up_to_date = response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE

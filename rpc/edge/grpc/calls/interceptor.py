@@ -36,7 +36,7 @@ from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.audit.auditor import AuditedRequest, Auditor
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
-from quorepo.rpc.edge.grpc.calls.call_record import address_of, answered, describe
+from quorepo.rpc.edge.grpc.calls.call_record import address_of, describe, describe_response
 from quorepo.rpc.edge.grpc.calls.error_status import Context, abort
 from quorepo.rpc.edge.grpc.calls.message_digests import MessageDigests
 from quorepo.rpc.edge.health.activity import GET_ACTIVITY, SIGN_IN_SCHEME
@@ -293,7 +293,7 @@ class Methods(grpc.GenericRpcHandler):
                     text = f"warning: {'; '.join(ctx.warnings)}"
                     context.set_trailing_metadata(((WARNING_HEADER, text),))
                 if change is not None:
-                    answered(change, response)
+                    describe_response(change, response)
                 return encoded
             except grpc.aio.AbortError:  # the call already has its status
                 raise

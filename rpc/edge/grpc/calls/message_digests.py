@@ -34,7 +34,7 @@ class MessageDigests:
 
         if self._head:
             self._whole = chained(self._whole, *self._without_content(message))
-        elif (essence := _essence(message)) is message:
+        elif (essence := _without_retry_fields(message)) is message:
             self._head = self._whole = self._exact
         else:
             self._head = self._whole = _digest(essence)
@@ -61,11 +61,11 @@ class MessageDigests:
 
 def ref_update_digest(call_digest: bytes, update: Any) -> bytes:
     """Returns the digest of one ref transaction, which may be retried alone or in any batch."""
-    own = _digest(_essence(update))
+    own = _digest(_without_retry_fields(update))
     return joined(call_digest, own, own)
 
 
-def _essence(message: Any) -> Any:
+def _without_retry_fields(message: Any) -> Any:
     """Returns a first message without what a retry may change."""
     fields = message.DESCRIPTOR.fields_by_name
     message = _without(message, *_CONFIRMATIONS)
@@ -78,7 +78,7 @@ def _essence(message: Any) -> Any:
     elif message.DESCRIPTOR.name in _BY_PATH and not _changes_access(message):
         message = _without(message, "path")
     elif getattr(getattr(message, "header", None), "repository", ""):
-        return _essence(message.header)
+        return _without_retry_fields(message.header)
 
     # A client that is started again reads its clock again, and generates another token.
     for role in ("author", "committer", "tagger"):

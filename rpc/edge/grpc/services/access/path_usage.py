@@ -11,7 +11,7 @@ from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.usage import lfs_files_of, living_among, packs_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
-from quorepo.rpc.edge.reads.folder_tallies import Tally
+from quorepo.rpc.edge.reads.folder_tallies import FolderUsage
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -37,7 +37,7 @@ class PathUsage:
         `team` stands for `team/` unless the caller may read a repository of that name.
         """
         resource = self.guard.as_seen(identity, await self.guard.named(path, with_storage=True))
-        packs, lfs_files = Tally(resource.path), Tally(resource.path)
+        packs, lfs_files = FolderUsage(resource.path), FolderUsage(resource.path)
 
         def count(keys: Collection[str], storage: Connection) -> None:
             living = living_among(storage, keys)

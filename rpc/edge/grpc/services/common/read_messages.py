@@ -154,7 +154,7 @@ def tree_start(
     return start
 
 
-def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
+def count_that_fit(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
     """Returns how many of these messages, or names, fit into one answer; at least one. If
     `encoded_bytes`, their total size, fits, they are not measured one by one."""
     left = ANSWER_BYTES_MAX
@@ -167,10 +167,10 @@ def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
     return len(rows)
 
 
-def cut_to_fit(response: Message, rows: RepeatedCompositeFieldContainer[Any]) -> int:
+def truncate_to_fit(response: Message, rows: RepeatedCompositeFieldContainer[Any]) -> int:
     """Removes the last `rows` of a response until it fits into one answer, and returns how many
     are left."""
-    del rows[fitting(rows, response.ByteSize() + _ROW_MARGIN_BYTES * len(rows)) :]
+    del rows[count_that_fit(rows, response.ByteSize() + _ROW_MARGIN_BYTES * len(rows)) :]
     return len(rows)
 
 
@@ -218,7 +218,7 @@ def add_commits(
             break
 
     # No byte grows to more than three, and the id and the field tags take less than 256.
-    del commits[fitting(commits, 3 * read_bytes + 256 * len(commits)) :]
+    del commits[count_that_fit(commits, 3 * read_bytes + 256 * len(commits)) :]
     return len(commits)
 
 
@@ -245,7 +245,7 @@ def _fill_truncated(
     # A message keeps the memory of all that it ever held, so the long fields go into another.
     long = commit_pb2.Commit(message_size=message_size if message_size > message_bytes_max else 0)
     _fill_commit(long, oid, text)
-    cut_commit(long, message_bytes_max, header_bytes_max)
+    truncate_commit(long, message_bytes_max, header_bytes_max)
     made.CopyFrom(long)
 
 
@@ -262,7 +262,9 @@ def _fill_commit(made: commit_pb2.Commit, oid: bytes, text: CommitText) -> None:
     _fill_signature(made.committer, *person_and_date(committer))
 
 
-def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int) -> None:
+def truncate_commit(
+    commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int
+) -> None:
     """Truncates a commit's oversized fields, so that one commit cannot break a whole listing."""
     people = [(who, what) for who in (commit.author, commit.committer) for what in _PERSON]
     headers = [(commit, "pgp_signature"), (commit, "encoding"), *people]

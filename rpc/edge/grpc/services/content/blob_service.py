@@ -13,11 +13,11 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.services.common.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.services.common.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
-    cut_to_fit,
     decoded_page,
     encoded_page,
     read_timeout_s,
     tree_start,
+    truncate_to_fit,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -220,7 +220,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             )
             for blob in found.items:
                 _fill_blob_info(made.blobs.add(), blob)
-            count = cut_to_fit(made, made.blobs)
+            count = truncate_to_fit(made, made.blobs)
             if found.more or count < len(found.items):
                 following = {**start, "after": found.items[count - 1].entry.path.hex()}
                 made.next_page_token = encoded_page(key, following, view)

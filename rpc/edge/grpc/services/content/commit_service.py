@@ -23,25 +23,25 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import (
     check_count,
     commit_message,
     commit_messages,
-    cut_commit,
-    cut_to_fit,
+    count_that_fit,
     decode_token_oids,
     decoded_page,
     encoded_page,
-    fitting,
     normal_paths,
     read_timeout_s,
     short_commit_message,
     tag_message,
     tree_entry_message,
     tree_start,
+    truncate_commit,
+    truncate_to_fit,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.content.blame_stream import blame_messages
 from quorepo.rpc.edge.grpc.services.content.diff_service import comparison_of
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
-from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, tree_of
+from quorepo.rpc.edge.reads.history import HistoryReads, resolve, resolve_commit, tree_of
 from quorepo.rpc.edge.reads.preview_ends import AFTER, BEFORE, preview_ends
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import ReadTooLarge
@@ -99,7 +99,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetCommitResponse:
-            oid = commit_named(history, view, request.commit)
+            oid = resolve_commit(history, view, request.commit)
             commit = commit_message(view, oid)
             return commit_pb2.GetCommitResponse(commit=commit, revision=revision_message(view))
 
@@ -141,7 +141,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 oid = _tag_named(history, view, request.tag)
                 payload, signature = split_tag(content(oid))
             else:
-                oid = commit_named(history, view, request.commit)
+                oid = resolve_commit(history, view, request.commit)
                 payload, signature = split_commit(content(oid), len(oid))
             return commit_pb2.GetSignedBytesResponse(
                 oid=oid.hex(), payload=payload, signature=signature, revision=revision_message(view)
@@ -185,7 +185,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 tree_oid=start["tree"], revision=revision_message(view)
             )
             add_tree_entries(made.entries, found.items)
-            count = cut_to_fit(made, made.entries)
+            count = truncate_to_fit(made, made.entries)
             if found.more or count < len(found.items):
                 following = {**start, "after": found.items[count - 1].path.hex()}
                 made.next_page_token = encoded_page(key, following, view)
@@ -338,8 +338,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         def prepare(history: History) -> queries.Diverging:
             return queries.Diverging(
-                left=commit_named(history, view, request.left),
-                right=commit_named(history, view, request.right),
+                left=resolve_commit(history, view, request.left),
+                right=resolve_commit(history, view, request.right),
                 at_most=request.count_max,
             )
 
@@ -362,8 +362,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         def prepare(history: History) -> queries.IsAncestor:
             return queries.IsAncestor(
-                ancestor=commit_named(history, view, request.ancestor),
-                descendant=commit_named(history, view, request.descendant),
+                ancestor=resolve_commit(history, view, request.ancestor),
+                descendant=resolve_commit(history, view, request.descendant),
             )
 
         def finish(history: History, found: bool) -> commit_pb2.IsAncestorResponse:
@@ -381,7 +381,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> queries.LastCommits:
-            tip = commit_named(history, view, request.commit)
+            tip = resolve_commit(history, view, request.commit)
             return queries.LastCommits(tip, [path] if path else [])
 
         def finish(
@@ -389,7 +389,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         ) -> commit_pb2.GetLastCommitForPathResponse:
             oids = [oid for oid in found if oid]
             if not path:
-                oids = [commit_named(history, view, request.commit)]
+                oids = [resolve_commit(history, view, request.commit)]
             commits = commit_messages(view, oids)
             return commit_pb2.GetLastCommitForPathResponse(
                 commit=commits[0] if commits else None, revision=revision_message(view)
@@ -414,7 +414,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> streams.Blame:
-            commit = commit_named(history, view, request.commit)
+            commit = resolve_commit(history, view, request.commit)
             entry = objects.entry_at(history, history.root_of(commit)[1], path)
             if entry.type != BLOB:
                 raise InvalidArgument(f"path {entry.path!r} is not a file")
@@ -542,7 +542,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         def finish(history: History, found: Page[Listed]) -> commit_pb2.ListFilesResponse:
             paths = [entry.path for entry in found.items]
-            count = fitting(paths)
+            count = count_that_fit(paths)
             more = found.more or count < len(paths)
             following = {**start, "after": paths[count - 1].hex()} if more else {}
             return commit_pb2.ListFilesResponse(
@@ -600,7 +600,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 )
                 for match in found.items
             ]
-            count = fitting(matches)
+            count = count_that_fit(matches)
             return commit_pb2.SearchContentResponse(
                 matches=matches[:count],
                 commit_oid=commits[0],
@@ -632,7 +632,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             entry.last_commit.CopyFrom(last)
         if response.ByteSize() > ANSWER_BYTES_MAX:
             for entry in response.entries:
-                cut_commit(entry.last_commit, _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX)
+                truncate_commit(entry.last_commit, _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX)
 
     def _log_paths(
         self, request: commit_pb2.ListCommitsRequest | commit_pb2.CountCommitsRequest
@@ -683,9 +683,9 @@ def _log_ends(
     request: commit_pb2.ListCommitsRequest | commit_pb2.CountCommitsRequest,
 ) -> tuple[list[bytes], list[bytes]]:
     names = list(request.revisions) or [b"HEAD"]
-    tips = [commit_named(history, view, name) for name in names if name != AFTER]
+    tips = [resolve_commit(history, view, name) for name in names if name != AFTER]
     exclusions = [name for name in request.exclusions if name != BEFORE]
-    return tips, [commit_named(history, view, name) for name in exclusions]
+    return tips, [resolve_commit(history, view, name) for name in exclusions]
 
 
 def _check_count_max(count_max: int) -> None:

@@ -17,13 +17,13 @@ from quorepo.rpc.edge.grpc.services.common.foreign_revisions import (
     page_start,
 )
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
-    cut_to_fit,
     decode_token_oids,
     decoded_page,
     encoded_page,
     fill_change,
     normal_paths,
     read_timeout_s,
+    truncate_to_fit,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.content.diff_stream import diff_messages
@@ -50,7 +50,7 @@ _FORMATS = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Ends:
+class DiffSides:
     """The commit and tree ids of a diff's two sides. An id is empty if there is no such object."""
 
     base: bytes
@@ -65,7 +65,7 @@ def comparison_of(
     api: ApiSection,
     diff_range: diff_pb2.DiffRange,
     options: diff_pb2.DiffOptions,
-) -> tuple[Ends, queries.Comparison]:
+) -> tuple[DiffSides, queries.Comparison]:
     """Returns the sides of a diff, and how to compare them.
 
     Raises:
@@ -191,7 +191,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             )
             for change in found.items[:size]:
                 fill_change(made.changes.add(), change)
-            count = cut_to_fit(made, made.changes)
+            count = truncate_to_fit(made, made.changes)
 
             if len(found.items) > size:
                 changes.keep(history, found)
@@ -265,17 +265,17 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         return plain, [warning] if len(bases) > 1 else []
 
 
-def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> Ends:
+def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> DiffSides:
     head, head_tree = _side(history, view, diff_range.head)
     if diff_range.base:
         base, base_tree = _side(history, view, diff_range.base)
-        return Ends(base, head, base_tree, head_tree)
+        return DiffSides(base, head, base_tree, head_tree)
     if not head:
         raise InvalidArgument("a tree needs a base to be compared with")
     parents = history.parents_of(head)
     if not parents:
-        return Ends(b"", head, b"", head_tree)
-    return Ends(parents[0], head, history.root_of(parents[0])[1], head_tree)
+        return DiffSides(b"", head, b"", head_tree)
+    return DiffSides(parents[0], head, history.root_of(parents[0])[1], head_tree)
 
 
 def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, bytes]:

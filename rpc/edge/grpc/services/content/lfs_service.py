@@ -19,7 +19,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_message,
     timestamp,
 )
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
@@ -78,7 +78,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
             )
             for row in rows[:size]
         ]
-        size = fitting(files)
+        size = count_that_fit(files)
         return lfs_pb2.ListLfsFilesResponse(
             files=files[:size],
             next_page_token=key.token(rows[size - 1].oid) if len(rows) > size else "",
@@ -113,7 +113,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
             view.group, lambda state: locks_from(state, view.repository_id, first, size + 1)
         )
         locks = list(map(_lock_message, rows[:size]))
-        size = fitting(locks)
+        size = count_that_fit(locks)
         return lfs_pb2.ListLfsLocksResponse(
             locks=locks[:size],
             next_page_token=key.token(rows[size].path.encode()) if len(rows) > size else "",

@@ -35,7 +35,7 @@ def conflict_message(found: Conflicts, ours: bytes) -> errors_pb2.MergeConflict:
     return detail
 
 
-def resolved_of(
+def resolutions_of(
     destination: operation_pb2.Destination, ours: bytes, theirs: bytes
 ) -> Resolved | None:
     """Returns a request's conflict resolutions, or None. They must be for `ours` and `theirs`.

@@ -15,11 +15,11 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_of,
 )
 from quorepo.rpc.edge.grpc.services.common.foreign_revisions import ForeignRevisions
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting, read_timeout_s
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit, read_timeout_s
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.operations.conflict_messages import (
     conflict_message,
-    resolved_of,
+    resolutions_of,
 )
 from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
     OperationSteps,
@@ -112,7 +112,7 @@ class MergeCalls:
                 committer,
                 text,
                 request.allow_unrelated_histories,
-                resolved_of(request.destination, ours, theirs),
+                resolutions_of(request.destination, ours, theirs),
                 checks_folders=self._refuses(request.ignore_folder_moves),
             )
             return await self._build_on_tip(view, branch, spec, request, theirs)
@@ -154,7 +154,7 @@ class MergeCalls:
         response.merge_base_oids.extend(base.hex() for base in found.bases)
         if isinstance(found, merging.Conflicts):
             detail = conflict_message(found, spec.ours)
-            response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
+            response.conflicts.extend(detail.conflicts[: count_that_fit(detail.conflicts)])
             response.conflict_count = detail.conflict_count
             response.warnings.extend(found.warnings)
             return response
@@ -241,7 +241,7 @@ class MergeCalls:
                 committer,
                 request.message,
                 request.allow_empty,
-                resolved_of(request.destination, ours, commit),
+                resolutions_of(request.destination, ours, commit),
                 checks_folders=self._refuses(request.ignore_folder_moves),
             )
             return await self._build_on_tip(view, branch, spec, request, commit)

@@ -30,7 +30,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
 from quorepo.rpc.edge.grpc.services.common.foreign_revisions import ForeignRevisions, has_foreign
 from quorepo.rpc.edge.grpc.services.operations.conflict_messages import conflict_message
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
-from quorepo.rpc.edge.reads.history import HistoryReads, commit_named
+from quorepo.rpc.edge.reads.history import HistoryReads, resolve_commit
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origins
@@ -91,7 +91,7 @@ class OperationSteps:
         """Resolves a revision to a commit id, among the refs that the caller may see."""
         view = self._visible_refs.shown_to(caller(), view)
         return await self._history.read(
-            view, lambda history: commit_named(history, view, name), small=True
+            view, lambda history: resolve_commit(history, view, name), small=True
         )
 
     async def branch_or_commit(self, view: RepositoryView, name: bytes) -> bytes:
@@ -239,7 +239,7 @@ class OperationSteps:
             raise MergeConflicted(conflict_message(made, operation.ours))
         if isinstance(operation, CommitFiles) and made.lfs_files:
             await self._committed_files.upload(view, ref, made, operation)
-        await self._committed_files.bring(view, ref, made)
+        await self._committed_files.copy_from_source(view, ref, made)
         return made
 
 

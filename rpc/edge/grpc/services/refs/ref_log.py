@@ -19,9 +19,9 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.services.common.read_messages import (
+    count_that_fit,
     decoded_page,
     encoded_page,
-    fitting,
     read_timeout_s,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
@@ -109,7 +109,7 @@ class RefLog:
                 )
 
             # Entries that do not fit in the message begin the next page.
-            count = fitting(page.entries)
+            count = count_that_fit(page.entries)
             del page.entries[count:]
             if count < len(changes):
                 following = changes[count].start

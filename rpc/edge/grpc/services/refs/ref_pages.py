@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from quorepo.cluster.state.machine.schema.recovery import repository_cut
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.protocol.ref_table import RefBlock
 from quorepo.storage.history.history_source import History
@@ -74,7 +74,7 @@ def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"
     message.
     """
     refs = refs_message(row for _, row in left[:size]).refs
-    count = fitting(refs)
+    count = count_that_fit(refs)
     last_key = left[count - 1][0] if len(left) > count else b""
     return Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last_key, revisions)
 
@@ -90,7 +90,7 @@ def page_by_name(
     response = ref_pb2.ListRefsResponse.FromString(encoded)
     if request.descending:
         response.refs.reverse()
-    size = min(size, fitting(response.refs, len(encoded)))
+    size = min(size, count_that_fit(response.refs, len(encoded)))
     del response.refs[size:]
     return Page(response, response.refs[-1].name if len(table) > size else b"")
 

@@ -27,7 +27,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_of,
     timestamp,
 )
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit
 from quorepo.rpc.edge.grpc.services.common.views import Views, refuse_lost_revision
 from quorepo.rpc.edge.grpc.services.refs.ref_log import full_name
 from quorepo.rpc.edge.grpc.services.refs.ref_updates import raise_refusal
@@ -289,5 +289,5 @@ def _response(
     for change in changes:
         old, new = change.expected or b"", change.new or b""
         response.changes.add(name=change.name, old_oid=old.hex(), new_oid=new.hex())
-    del response.changes[fitting(response.changes) :]
+    del response.changes[count_that_fit(response.changes) :]
     return response

@@ -39,7 +39,7 @@ from quorepo.rpc.edge.core_client.rejections import Overtaken
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.grpc.services.repositories.folder_review import FolderReviews, mirrored
 from quorepo.rpc.edge.grpc.services.repositories.folder_settings import (
-    Folders,
+    FolderPaths,
     Setting,
     bindings_into,
     settings_in,
@@ -83,7 +83,7 @@ class _Run:
 
     request: RenameRepositoryRequest
     origin: Origin
-    folders: Folders
+    folders: FolderPaths
     move: FolderMove  # as last read or written; without a stage before the move has begun
     old: list[Setting] = dataclasses.field(default_factory=list)
     new: list[Setting] = dataclasses.field(default_factory=list)
@@ -221,7 +221,7 @@ class FolderMoves:
             run.new = await read(settings_in, folders.target)
             before, moves = moves, await self._overlapping(run.move)
 
-        own = [one for one in moves if Folders(one.source, one.target) == folders]
+        own = [one for one in moves if FolderPaths(one.source, one.target) == folders]
         run.move.stage = own[0].stage if own else FolderMove.STAGE_UNSPECIFIED
 
         # Clearing may have taken the grant by which the caller was an admin of the source.
@@ -320,7 +320,7 @@ class FolderMoves:
             files = await self.reads.states.in_group(GROUP_STORAGE, lambda c: files_of(c, ids))
             await self.quotas.check_folder(folders.target, folders.entered, len(ids), files)
 
-    async def _check_path(self, path: str, folders: Folders) -> None:
+    async def _check_path(self, path: str, folders: FolderPaths) -> None:
         if is_temporary(path):
             raise Rejected(
                 f"a restore is filling {path!r}",
@@ -438,7 +438,7 @@ class FolderMoves:
     async def _rebind(self, run: _Run, *, keeps_old: bool) -> None:
         if self.guard.may(caller(), "admin"):  # nobody else may change a binding
             bindings = await self.directory.many_rows(bindings_into, run.folders.source)
-            await self._change(run, run.folders.rebound(bindings, keeps_old=keeps_old))
+            await self._change(run, run.folders.updated_bindings(bindings, keeps_old=keeps_old))
 
     async def _enter(
         self, run: _Run, stage: FolderMove.Stage.ValueType, *, source_is_empty: bool = False
@@ -495,7 +495,7 @@ class FolderMoves:
         )
 
 
-def _checked_folders(request: RenameRepositoryRequest) -> Folders:
+def _checked_folders(request: RenameRepositoryRequest) -> FolderPaths:
     source, target = normalize_scope(request.path), normalize_scope(request.new_path)
     if "/" in (source, target) or source.startswith(target) or target.startswith(source):
         raise InvalidArgument(
@@ -504,10 +504,10 @@ def _checked_folders(request: RenameRepositoryRequest) -> Folders:
     for folder in source, target:
         if is_temporary(folder):
             raise InvalidArgument(f"{folder!r} is reserved for imports", unchanged=True)
-    return Folders(source, target)
+    return FolderPaths(source, target)
 
 
-def _record_of(folders: Folders) -> SetPolicy:
+def _record_of(folders: FolderPaths) -> SetPolicy:
     """Returns the key of a move's record. A restore needs both folders in the history, and the
     source's admins may not see the target. So the target is the scope."""
     return SetPolicy(kind=FOLDER_MOVE, scope=folders.target, name=folders.source)
@@ -524,7 +524,7 @@ async def _all(steps: Iterable[Awaitable[object]]) -> None:
             raise result
 
 
-def _needs_options(folders: Folders, effects: list[str], options: list[str]) -> Rejected:
+def _needs_options(folders: FolderPaths, effects: list[str], options: list[str]) -> Rejected:
     return Rejected(
         f"if {folders.source!r} moves to {folders.target!r}, {'; '.join(effects)}",
         unchanged=True,
@@ -532,7 +532,7 @@ def _needs_options(folders: Folders, effects: list[str], options: list[str]) -> 
     )
 
 
-def _unfinished(folders: Folders, error: QuorepoError) -> QuorepoError:
+def _unfinished(folders: FolderPaths, error: QuorepoError) -> QuorepoError:
     """Returns an error that does not claim that nothing was changed."""
     message = f"the move of {folders.source!r} to {folders.target!r} is unfinished: {error.message}"
     if isinstance(error, Unavailable) or not isinstance(error, Rejected):
@@ -541,7 +541,7 @@ def _unfinished(folders: Folders, error: QuorepoError) -> QuorepoError:
     return MoveUnfinished(message, next_step=f"{first}repeat the command to continue")
 
 
-def _kept_for(deleted: str, folders: Folders) -> str:
+def _kept_for(deleted: str, folders: FolderPaths) -> str:
     return (
         f"deleted repositories such as {deleted!r} stay, and {folders.source!r} keeps its grants, "
         "rules and callbacks in case they are undeleted"

@@ -31,7 +31,7 @@ from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.grpc.services.common.integrations import KINDS, Found, parsed_integration
 from quorepo.rpc.edge.grpc.services.repositories.folder_settings import (
     GRANT,
-    Folders,
+    FolderPaths,
     Setting,
     bindings_into,
 )
@@ -44,7 +44,7 @@ from quorepo.v1.rule_pb2 import Rule
 
 
 @dataclasses.dataclass
-class Review:
+class MoveEffects:
     """The effects of moving a folder, as messages: weakened protection, lost access or
     integrations, and other notes.
     """
@@ -62,7 +62,9 @@ class FolderReviews:
     guard: Guard
     owners: Owners
 
-    async def review(self, identity: Identity, folders: Folders, old: list[Setting]) -> Review:
+    async def review(
+        self, identity: Identity, folders: FolderPaths, old: list[Setting]
+    ) -> MoveEffects:
         """Returns how moving a folder would change protection and access, for an admin of both its
         old and its new path. `old` has the settings at the old path.
 
@@ -71,7 +73,7 @@ class FolderReviews:
         for setting in old:
             self._check_movable(identity, setting)
 
-        review = Review()
+        review = MoveEffects()
         await self._compare_roles(identity, folders, old, review)
         await self._compare_bindings(identity, folders, review)
         review.weaker += self._lost_rules(folders, old)
@@ -104,7 +106,7 @@ class FolderReviews:
             )
 
     async def _compare_roles(
-        self, identity: Identity, folders: Folders, old: list[Setting], review: Review
+        self, identity: Identity, folders: FolderPaths, old: list[Setting], review: MoveEffects
     ) -> None:
         """Compares the roles at the folder's top. A grant below it decides at both paths."""
         before, after = Resource(folders.source).scopes, Resource(folders.target).scopes
@@ -122,7 +124,7 @@ class FolderReviews:
             review.weaker.append(f"{gain.subject} gains the role {gain.new}")
         review.notes += [f"{one.subject} loses the role {one.new}" for one in gains(second, first)]
 
-    def _lost_rules(self, folders: Folders, old: list[Setting]) -> Iterator[str]:
+    def _lost_rules(self, folders: FolderPaths, old: list[Setting]) -> Iterator[str]:
         above = self.directory.rows(access.policies_on, RULE, Resource(folders.target).scopes[1:])
         own = [one.row for one in old if one.kind == RULE and one.scope == folders.source]
         for row in self.directory.rows(access.policies_on, RULE, folders.left):
@@ -131,14 +133,16 @@ class FolderReviews:
             if not any(restricts_as_much(other, rule) for other in others):
                 yield f"{Setting(RULE, *row)} no longer applies"
 
-    def _changed_callbacks(self, folders: Folders) -> Iterator[str]:
+    def _changed_callbacks(self, folders: FolderPaths) -> Iterator[str]:
         for callback in callbacks_on(self.directory, folders.left):
             yield f"the callback on {callback.scope!r} no longer applies"
         for callback in callbacks_on(self.directory, folders.entered):
             if callback.authenticates:
                 yield f"the users of the callback on {callback.scope!r} gain access"
 
-    async def _compare_bindings(self, identity: Identity, folders: Folders, review: Review) -> None:
+    async def _compare_bindings(
+        self, identity: Identity, folders: FolderPaths, review: MoveEffects
+    ) -> None:
         read, is_carried = self.directory.many_rows, self.guard.may(identity, "admin")
         if not is_carried:
             for row in await read(bindings_into, folders.source):
@@ -148,7 +152,7 @@ class FolderReviews:
             paths = Binding.FromString(row.record).repositories
             _compare_paths(f"binding {row.name!r}", paths, folders, review)
 
-    def _compare_issuers(self, folders: Folders, review: Review) -> None:
+    def _compare_issuers(self, folders: FolderPaths, review: MoveEffects) -> None:
         for issuer in map(Issuer.FromString, self.directory.rows(access.issuers)):
             name = f"issuer {issuer.name!r}"
             _compare_paths(name, issuer.below, folders, review)
@@ -156,7 +160,7 @@ class FolderReviews:
             if not all(_covers(issuer.below, folders.moved(path)) for path in inside):
                 review.losses.append(f"{name} stays, because its tokens name their own paths")
 
-    async def _stopped_integrations(self, folders: Folders, old: list[Setting]) -> list[str]:
+    async def _stopped_integrations(self, folders: FolderPaths, old: list[Setting]) -> list[str]:
         """Finds the integrations whose owner lacks the right to them at the new path."""
         found = []
         for kind in KINDS:
@@ -169,7 +173,7 @@ class FolderReviews:
             if one.owner and (why := self._why_stopping(one, folders))
         ]
 
-    def _why_stopping(self, found: Found, folders: Folders) -> str:
+    def _why_stopping(self, found: Found, folders: FolderPaths) -> str:
         old, new = found.resource, found.resource._replace(path=folders.moved(found.path))
         try:
             owner = self.owners.admin_of(found.owner, found.kind, old)
@@ -189,7 +193,7 @@ class FolderReviews:
         )
         return "" if stays_admin or self._is_creator(owner, old, folders) else _no_admin(owner)
 
-    def _is_creator(self, owner: Identity, old: Resource, folders: Folders) -> bool:
+    def _is_creator(self, owner: Identity, old: Resource, folders: FolderPaths) -> bool:
         """Whether a creator's grant will count, by a right to write that goes along."""
         own = grants_on(self.directory, owner.account, old)
         above = grants_on(self.directory, owner.account, Resource(old.path))
@@ -217,9 +221,11 @@ def _covers(paths: Sequence[str], path: str) -> bool:
     return not {path, *Resource(path).scopes}.isdisjoint(paths)
 
 
-def _compare_paths(name: str, paths: Sequence[str], folders: Folders, review: Review) -> None:
+def _compare_paths(
+    name: str, paths: Sequence[str], folders: FolderPaths, review: MoveEffects
+) -> None:
     """Reviews the paths that a binding or an issuer opens, other than those inside the source."""
-    backwards = Folders(folders.target, folders.source)
+    backwards = FolderPaths(folders.target, folders.source)
     opened = [path for path in paths if path.startswith(folders.target)]
     opened += [folders.target] if _covers(paths, folders.target) else []
     if not all(_covers(paths, backwards.moved(path)) for path in opened):

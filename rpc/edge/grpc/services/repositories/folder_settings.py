@@ -93,7 +93,7 @@ def bindings_into(directory: Connection, folder: str) -> list[PolicyRow]:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Folders:
+class FolderPaths:
     """The old path (`source`) and the new path (`target`) of a folder that is being moved. Neither
     contains the other.
     """
@@ -116,7 +116,7 @@ class Folders:
     @property
     def entered(self) -> tuple[str, ...]:
         """The parent folders that contain the moved folder's new path, but not its old one."""
-        return Folders(self.target, self.source).left
+        return FolderPaths(self.target, self.source).left
 
     def missing(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
         """Returns the access changes that copy a moving folder's rules, callbacks and grants
@@ -172,7 +172,9 @@ class Folders:
             if stored != StoredWebhook.FromString(one.record):
                 yield _replacing(one, stored.SerializeToString())
 
-    def rebound(self, bindings: list[PolicyRow], *, keeps_old: bool) -> Iterator[ChangeAccess]:
+    def updated_bindings(
+        self, bindings: list[PolicyRow], *, keeps_old: bool
+    ) -> Iterator[ChangeAccess]:
         """Yields the access changes that put a moved folder's new paths into `bindings`, the
         settings that grant rights to issuers' tokens; with `keeps_old`, the old paths stay too.
         """

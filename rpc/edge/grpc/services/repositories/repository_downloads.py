@@ -16,7 +16,7 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import check_count, rea
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
-from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
+from quorepo.rpc.edge.reads.history import HistoryReads, head_of, resolve_commit
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -116,7 +116,7 @@ class DownloadCalls:
                     raise NotFound(
                         f"ref {shown(name)} of {view.path!r} does not exist", missing="ref"
                     )
-            exclusions = [commit_named(history, view, name) for name in request.exclusions]
+            exclusions = [resolve_commit(history, view, name) for name in request.exclusions]
             return streams.Bundle(
                 refs=[(name, refs[name]) for name in names],
                 exclusions=exclusions,

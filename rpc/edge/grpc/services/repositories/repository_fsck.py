@@ -11,7 +11,7 @@ from quorepo.rpc.edge.grpc.calls.error_status import Context
 from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_message,
 )
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.lfs.missing_files import missing_files
 from quorepo.rpc.edge.reads.history import HistoryReads
@@ -64,7 +64,7 @@ class FsckCalls:
             )
             for problem in found.problems
         ]
-        count = fitting(problems)
+        count = count_that_fit(problems)
         answer = repository_pb2.FsckRepositoryResponse(
             problems=problems[:count],
             objects=found.objects,
@@ -97,5 +97,5 @@ class FsckCalls:
             answer.MissingLfsFile(oid_sha256=one.oid.hex(), size=one.size, path=one.path)
             for one in missing[: self._api.fsck_problems_max]
         ]
-        answer.missing_lfs_files.extend(files[: fitting([answer, *files]) - 1])
+        answer.missing_lfs_files.extend(files[: count_that_fit([answer, *files]) - 1])
         answer.missing_lfs_file_count = len(missing)

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_message,
     timestamp,
 )
-from quorepo.rpc.edge.grpc.services.common.read_messages import fitting
+from quorepo.rpc.edge.grpc.services.common.read_messages import count_that_fit
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -97,7 +97,7 @@ class QueryCalls:
         found = await self._described(
             [_message(*one, hidden) for one in counted if is_chosen(*one[:2])]
         )
-        count = fitting(found)
+        count = count_that_fit(found)
         following = found[count - 1].path if count < len(found) else last or following
         return repository_pb2.ListRepositoriesResponse(
             repositories=found[:count],
@@ -188,7 +188,7 @@ class QueryCalls:
             )
             for row in rows
         ]
-        count = fitting(found)
+        count = count_that_fit(found)
         following = rows[count - 1].repository_id if len(rows) > count else following
         return repository_pb2.ListDeletedRepositoriesResponse(
             repositories=found[:count],

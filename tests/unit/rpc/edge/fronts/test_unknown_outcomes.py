@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from quorepo.rpc.edge.fronts.pool import Fronts, JoinedFront
+from quorepo.rpc.edge.fronts.pool import ConnectedFront, Fronts
 from quorepo.rpc.edge.fronts.routing import HttpRouting
 from quorepo.rpc.edge.lfs.tokens import SCHEME
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -14,16 +14,16 @@ from quorepo.storage.errors import OutcomeUnknown
 
 @pytest.mark.parametrize(("reports", "is_up"), [(2, True), (3, False)])
 def test_a_silent_front_gets_no_more_connections(reports, is_up):
-    front = JoinedFront(mock.Mock(), mock.Mock(), is_up=True)
+    front = ConnectedFront(mock.Mock(), mock.Mock(), is_up=True)
     for _ in range(reports):
-        front.note_silence()
+        front.note_missed_poll()
     assert front.is_up == is_up
 
 
 async def test_a_cancel_is_uncertain_while_a_front_is_silent(tmp_path):
     fronts = Fronts(0, None, None, None, None, EdgeMetrics(), tmp_path)
     link = mock.Mock(call=mock.AsyncMock(side_effect=[b"", TimeoutError]))
-    fronts._fronts.append(JoinedFront(link, mock.Mock(), is_up=True))
+    fronts._fronts.append(ConnectedFront(link, mock.Mock(), is_up=True))
     assert await fronts.cancel("id", "admin") is None
     with pytest.raises(OutcomeUnknown):
         await fronts.cancel("id", "admin")

@@ -30,7 +30,7 @@ class Node:
 
     async def asks_ahead(self):
         before = self.asked
-        self.confirmations.ask_ahead()
+        self.confirmations.prefetch()
         await asyncio.gather(*self.confirmations._ahead)
         return self.asked > before
 
