@@ -28,7 +28,9 @@ class Query[T](Job[T]):
     thread_factor: ClassVar[int] = 1  # multiplies its budget in a thread
 
     def answer(self, history: History) -> T:
-        """Computes the job's result. Raises TooMuchWork if it exceeds the budget of `history`."""
+        """Computes the query's result from the repository that `history` reads; each subclass
+        implements it. Raises TooMuchWork if it exceeds the budget of `history`.
+        """
         raise NotImplementedError
 
     def run(self, context: JobContext) -> T:
@@ -37,5 +39,7 @@ class Query[T](Job[T]):
 
 
 def cached_history(repository: PackSetDescription, budget: int | None = None) -> History:
-    """Opens a repository with the caches that earlier jobs filled."""
+    """Opens a repository for a history query, reusing the commits and trees that this worker cached
+    in earlier jobs.
+    """
     return History(repository.open(), _caches.setdefault(repository.key, Caches()), budget)

@@ -64,8 +64,9 @@ class UnstoredTree(Struct):
 
 
 class VersionCache(dict[Hashable, list[Any]]):
-    """Caches costly results: for blame, the origins of files' versions and the hunks between
-    them; for a listing of changed paths, its next pages; for a log, the sources of renames."""
+    """An in-memory cache of results that later history queries reuse: blame's results per file
+    version, the next pages of a list of changed paths, and the renames that a log followed.
+    """
 
     items_held = 0
 
@@ -139,8 +140,8 @@ class History:
         return 0 if oid == self.empty_tree else self.objects.object_size(oid)
 
     def including(self, tree: UnstoredTree | None) -> History:
-        """Returns a reader that can also read the objects of the unstored `tree`, and that
-        continues with the remaining budget.
+        """Returns a `History` that can also read the objects of the in-memory `tree`, and that
+        continues with the remaining work budget.
         """
         if tree is None:
             return self
@@ -154,8 +155,8 @@ class History:
             raise TooMuchWork
 
     def spend(self, steps: float = 1) -> None:
-        """Counts work against the query's work budget, or else against that of the enclosing read
-        in the serving process. Raises TooMuchWork when it is used up.
+        """Deducts `steps` from this query's work budget or, if it has none, from the budget of the
+        request that runs it outside a worker. Raises TooMuchWork when it is used up.
         """
         if self._left is not None:
             self._left -= steps
@@ -165,7 +166,9 @@ class History:
             read_budget.spend(steps)
 
     def require(self, steps: float) -> None:
-        """Raises TooMuchWork unless the query's budget has so many steps left. Spends none."""
+        """Raises TooMuchWork unless at least `steps` units of the query's work budget are left.
+        Spends none.
+        """
         if self._left is not None and self._left < steps:
             raise TooMuchWork
 
@@ -177,15 +180,15 @@ class History:
             raise TooMuchWork
 
     def charge_memory(self, size: int) -> None:
-        """Charges the budget for `size` bytes of memory before they are allocated, except in a
-        worker. Raises TooMuchWork.
+        """Deducts an allocation of `size` bytes from the query's work budget in advance; does
+        nothing in a worker, which has a memory limit instead. Raises TooMuchWork.
         """
         if self._is_bounded:
             self.spend(size / _HELD_BYTES_PER_STEP)
 
     def charge_listing(self, entries: Tree, prefix: bytes) -> None:
-        """Charges the budget for the memory of a list that has the full path of each of these tree
-        entries. Raises TooMuchWork.
+        """Deducts from the query's work budget the memory that a list of the full paths of these
+        tree entries will need. Raises TooMuchWork.
         """
         if self._is_bounded:
             self.charge_memory(len(entries) * (len(prefix) + _ROW_BYTES) + sum(map(len, entries)))
@@ -233,7 +236,9 @@ class History:
         return (self._caches.commits.get(oid) or read_commit(self.objects, oid)).date
 
     def tree(self, oid: bytes | None) -> Tree:
-        """Returns the entries of a tree; none for None. Raises NotFound, InvalidArgument."""
+        """Returns the entries of a tree by name; an empty mapping if `oid` is None. Raises
+        NotFound, InvalidArgument.
+        """
         if oid is None:
             return _EMPTY
         caches = self._caches
@@ -256,8 +261,8 @@ class History:
         return self._is_bounded and tree not in self._caches.trees and self.size(tree) > _WIDE_BYTES
 
     def child(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
-        """Returns (mode, id) of a name in a tree, or None; unlike `named`, it parses and caches the
-        tree for later lookups, unless it is too large.
+        """Returns (mode, id) of the entry `name` of a tree, or None, and caches the parsed tree for
+        later lookups unless it is very large. `named` does not cache it.
         """
         known = self._caches.trees.get(tree)
         if known is not None:
@@ -382,8 +387,9 @@ class History:
         return content
 
     def cached_or_computed[T](self, key: Hashable, compute: Callable[[], list[T]]) -> list[T]:
-        """Returns blame's cached result for a version of a file, or computes and caches it. The
-        next blame of that file passes mostly the same versions.
+        """Returns the list that an earlier query cached under `key`, or calls `compute` and caches
+        its result. Blame uses it for each version of a file. The next blame of that file passes
+        mostly the same versions.
         """
         found = self.cached_result(key)
         if found is None:
@@ -396,8 +402,8 @@ class History:
         return self._caches.versions.get(key)
 
     def cache_result(self, key: Hashable, found: list[Any], items: int) -> None:
-        """Caches a result under `key`; `items` is its memory size in units of one hunk, about 130
-        bytes.
+        """Caches a query's result under `key` for later queries; `items` is its size in memory, in
+        units of about 130 bytes (one hunk).
         """
         cache = self._caches.versions
         if cache.items_held > _VERSION_ITEMS_CACHED_MAX:
@@ -419,8 +425,8 @@ class History:
         sizes[oid] = size
 
     def unchanged_since(self, path: bytes) -> dict[bytes, bytes]:
-        """Returns the cached map from a commit to the ancestor since which `path` is unchanged, as
-        far as earlier walks have recorded it (`record_unchanged`).
+        """Returns a cache, filled by earlier commit walks, that maps a commit to the ancestor since
+        which `path` has not changed. `record_unchanged` fills it.
         """
         return self._caches.unchanged_since.setdefault(path, {})
 
@@ -456,8 +462,9 @@ class History:
         return InvalidArgument(f"object {oid.hex()} is a {have}, not a {want}")
 
     def need(self, oid: bytes) -> None:
-        """Raises NotFound unless the caller may read this object by its id: the repository must
-        have it at this revision, and a ref that counts for this caller must have reached it.
+        """Raises NotFound unless the client may read this object by its id: the repository must
+        store it and, if it hides unreachable objects as a fork does, a ref must reach it or once
+        have reached it.
         """
         if not self.readable_ids([oid]):
             raise NotFound(f"object {oid.hex()} does not exist")

@@ -92,7 +92,9 @@ def mail_head(history: History, commit: bytes, number: int, count: int) -> bytes
 
 
 def whole_diff(history: History, comparison: Comparison, *, with_binary: bool) -> Iterator[bytes]:
-    """Yields the patch of each file. Raises LimitExceeded."""
+    """Yields the untruncated patch of each file that differs between two trees, for `git apply`.
+    Raises LimitExceeded.
+    """
     changes, truncated_by = comparison.changes(history)
     if truncated_by:
         raise too_large("the number of changed files", truncated_by)

@@ -166,7 +166,9 @@ class Forced(Query[list[bool | None]]):
     moves: Sequence[tuple[bytes, bytes]]
 
     def answer(self, history: History) -> list[bool | None]:
-        """Returns whether each ref update is no fast-forward; None if its new object is absent."""
+        """Returns, for each ref update, True if it is not a fast-forward; None if its new object is
+        absent.
+        """
         objects = history.objects
 
         def is_forced(old: bytes, new: bytes) -> bool:
@@ -270,7 +272,7 @@ class PageOfFolder(Query[FolderPage]):
 
 
 class SizedBlob(Struct):
-    """A file with its size and, if it is an LFS pointer, its target."""
+    """A file in a tree listing, with its size and, if it is an LFS pointer, the parsed pointer."""
 
     entry: Listed
     size: int
@@ -324,7 +326,9 @@ def _sized_blobs(history: History, tree: bytes, folder: bytes, after: bytes) -> 
 
 
 class Comparison(Struct):
-    """Two trees and how to compare them. An empty id stands for no tree."""
+    """The input of a diff: two trees, and options such as paths, rename detection and limits. An
+    empty id stands for no tree.
+    """
 
     old: bytes
     new: bytes
@@ -339,7 +343,9 @@ class Comparison(Struct):
     found: tuple[list[Change], str] | None = None
 
     def attributes(self, history: History) -> Attributes | None:
-        """Returns the attributes of the new tree; None unless the caller asked to apply them."""
+        """Returns the `.gitattributes` lookup for a diff's new tree; None unless the client asked
+        to apply attributes.
+        """
         return Attributes(history, self.new) if self.applies_attributes else None
 
     def changes(self, history: History) -> tuple[list[Change], str]:

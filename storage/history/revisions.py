@@ -51,9 +51,9 @@ class AmbiguousObject(InvalidArgument):
 
 
 def resolve(history: History, text: bytes, lookup: Lookup, *, may_abbreviate: bool = True) -> bytes:
-    """Returns the raw id of what `text` names. `lookup` gives the value of `HEAD` or of a full ref
-    name, None when there is no such ref. `may_abbreviate`: the first digits of an id name its
-    object.
+    """Resolves a git revision such as `main~2` to a raw object id. `lookup` gives the value of
+    `HEAD` or of a full ref name, None when there is no such ref. `may_abbreviate`: the first digits
+    of an id name its object.
 
     Raises:
         InvalidArgument: empty, too long, not of this grammar, or a step that leads nowhere.
@@ -130,8 +130,8 @@ def _named(history: History, name: bytes, lookup: Lookup, may_abbreviate: bool) 
 
 
 def candidates(history: History, digits: str) -> set[bytes]:
-    """Returns the stored objects that may match an abbreviated id, for a check of which ones the
-    caller may see. Compare the digits only after the check.
+    """Returns the stored objects that may match the abbreviated id `digits`, so that the caller can
+    first check which of them the client may see. Compare the digits only after the check.
     """
     if len(digits) == 2 * history.hash_bytes:
         return _stored(history, digits, 1)

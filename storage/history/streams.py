@@ -93,7 +93,9 @@ class PartWriter:
         self._part(b"J", body)
 
     def write(self, data: Any) -> int:
-        """Appends content bytes. Archive writers call it like a file's `write`."""
+        """Appends raw content bytes to a streamed response. Archive writers call it like a file's
+        `write`.
+        """
         if len(self._pending) + len(data) < CHUNK_BYTES:
             self._pending += data
             return len(data)
@@ -111,7 +113,9 @@ class PartWriter:
         """Does nothing: the chunks of a streamed response are written when they are full."""
 
     def finish(self) -> None:
-        """Flushes the rest, and reports the final size."""
+        """Writes the buffered rest of a streamed response to its file, and reports the file's final
+        size.
+        """
         self._flush_bytes()
         self._flush_and_report()
 
@@ -148,7 +152,7 @@ class PartList:
         self.parts.append(value)
 
     def write(self, data: Any) -> int:
-        """Keeps content bytes in memory, in chunks."""
+        """Appends raw content bytes to a streamed response that is collected in memory."""
         content = bytes(data)
         self._take(len(content))
         starts = range(0, len(content), CHUNK_BYTES)
@@ -426,6 +430,6 @@ class WriteStream(Job[None]):
         return [self.out, self.out.with_suffix(".pack")]
 
     def for_trial(self) -> None:
-        """Returns None, which forbids a speculative run: the client reads the file while it grows,
-        so the job cannot restart.
+        """Returns None, so that the pool never starts this job on a spare worker that it may kill:
+        the client reads the output while it grows, so the job cannot restart.
         """

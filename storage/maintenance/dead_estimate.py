@@ -1,5 +1,5 @@
-"""Estimates how many bytes of a repository are unreachable, from the precomputed tables that serve
-fetches and without reading its trees.
+"""Estimates how many bytes of a repository are unreachable, without reading its trees, from the
+derived files that speed up fetches.
 
 What a clone of all retained refs would include is reachable, so at most the rest is garbage. But
 the tables are derived files that no replica checks. An estimate may therefore only postpone a full
@@ -34,7 +34,8 @@ def estimate_dead(
     shared: Container[bytes],
     file_sizes: Mapping[bytes, int],
 ) -> Estimate:
-    """Estimates the bytes that `roots` do not reach in the packs with the digests `old`.
+    """Estimates how many bytes of the packs whose digests are in `old` are unreachable from the
+    objects `roots`.
 
     An LFS file of `file_sizes` counts if any dead pointer names it, so no live blob is read. Raises
     DamagedPack.

@@ -44,7 +44,9 @@ class PackSize(NamedTuple):
 
     @property
     def new_bytes(self) -> int:
-        """The bytes that clients added with this pack: its size without copied delta bases."""
+        """The pack's size without the delta bases that the server appended to complete a thin
+        pack.
+        """
         return self.pack_bytes - self.base_bytes
 
 
@@ -72,7 +74,9 @@ SHORT: Final = RewriteLimit(32 * 1024**2, 50_000)
 
 
 def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Chooses the packs to merge so that all sizes form a geometric progression; may be empty."""
+    """Chooses the packs to merge so that the object counts of the resulting packs form a geometric
+    progression, as `git repack --geometric` does; may choose none.
+    """
     ordered = sorted(packs, key=lambda pack: (pack.object_count, pack.pack_bytes, pack.digest))
     split = len(ordered) - 1
     while split > 0:
@@ -90,8 +94,8 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
 
 
 def geometric_minimal(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """Chooses few packs to merge: of those that a geometric repack would take, only enough small
-    ones to get down to a third of `packs_max`, plus the next ones of similar size.
+    """Chooses fewer packs to merge than `git repack --geometric` would: only enough small ones to
+    bring the pack count down to a third of `packs_max`, plus the next ones of similar size.
 
     Every replica checks every copy of an object. Under steady pushes this makes half as many
     copies, because packs of about one size wait for each other instead of being merged in pairs.
@@ -106,8 +110,8 @@ def geometric_minimal(packs: Sequence[PackSize], packs_max: int) -> list[PackSiz
 
 
 def without_dominant_packs(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Excludes from a merge the largest packs, as long as each has far more objects than all
-    smaller ones together.
+    """Filters the packs chosen for a consolidation: drops the largest for as long as it has far
+    more objects than all the others together.
 
     Every replica inflates and hashes each object of a merged pack. For many versions of a large
     file, that costs far more than their packed bytes suggest.
@@ -146,7 +150,7 @@ def within(packs: Sequence[PackSize], bound: RewriteLimit, choose: Choose) -> li
 
 
 def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
-    """Returns the packs without those that a fork inherited.
+    """Returns the packs that a repository added itself, without those that it inherited as a fork.
 
     If it inherited very many, the smallest of those are included.
     """
@@ -156,8 +160,8 @@ def own_packs(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
 
 
 def without_large_shared_packs(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Excludes from a merge each pack that is shared with forks and makes up over half of the
-    merge's bytes or objects.
+    """Filters the packs chosen for a consolidation: drops each that is shared with forks and has
+    over half of their total bytes or objects.
 
     Forks keep the packs that their source replaces. So the source copies an object only into a pack
     of twice the size, which bounds the copies by a logarithm, however many forks there are.
@@ -186,7 +190,7 @@ def _by_bytes(pack: PackSize) -> tuple[int, bytes]:
 
 
 def smallest(packs: Sequence[PackSize]) -> list[PackSize]:
-    """Returns the smallest packs, as many as one merge may take."""
+    """Returns the smallest packs, up to the maximum number that one consolidation merges."""
     return sorted(packs, key=_by_bytes)[:RUN_PACKS_MAX]
 
 
@@ -207,8 +211,8 @@ def grouped_by_age(
 
 
 def across_ages(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:
-    """Returns candidate sets of packs for a merge that has to combine packs of different ages, the
-    best first.
+    """Returns alternative sets of packs to merge, the best first, for when merging only packs of
+    similar age is not enough.
 
     The oldest group is spared until a prune can take it, and then joins the others. So under
     repeated merges, each object is in an old pack at some time within two grace times.
@@ -247,8 +251,9 @@ def turn_of(repository_id: str, time_s: float, interval_s: float) -> int:
 
 
 def turns_without_walk(created: int, covered: int) -> range:
-    """Returns the numbers of the maintenance periods (`turn_of`) in which a prune may estimate a
-    repository's unreachable bytes instead of walking all its objects.
+    """Returns the range of a repository's numbered maintenance intervals (*turns*, see `turn_of`)
+    until its next full reachability walk is due; in these, a prune may rely on a cheap estimate of
+    the unreachable bytes.
 
     Walks fall due at fixed distances from the turn in which it was `created`, so all nodes agree on
     them without a record. None is owed for the turns up to `covered`.

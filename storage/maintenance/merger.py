@@ -1,4 +1,4 @@
-"""Writes the entries of a merged pack: each object once, and every base before its deltas.
+"""Writes the entries of a merged pack: each object once, and every delta base before its deltas.
 
 Owns the choice among an object's stored copies, and the depth of delta chains.
 
@@ -53,8 +53,8 @@ Location = tuple[PackFile, int]  # a pack, and the offset of an entry
 
 
 class SourcePacks(PackSet):
-    """The input packs of a merge. One lookup table covers the smaller packs, of which there may be
-    a thousand.
+    """The packs that a consolidation or a prune merges into one. One lookup table covers the
+    smaller packs, of which there may be a thousand.
     """
 
     def __init__(self, packs: PackSet) -> None:
@@ -82,7 +82,8 @@ class SourcePacks(PackSet):
         return self._listed.get(oid)
 
     def delta_of(self, oid: bytes) -> Location | None:
-        """Finds a copy of the object that is stored as a delta in one of the smaller packs.
+        """Returns where one of the smaller packs being merged stores the object as a delta; None if
+        none does.
 
         A later thin pack may have the same object whole.
         """
@@ -95,7 +96,9 @@ def _is_delta(pack: PackFile, offset: int) -> bool:
 
 
 def base_of(pack: PackFile, offset: int, header: EntryHeader) -> bytes | None:
-    """Returns the id of an entry's base; None for a whole object. Raises DamagedPack."""
+    """Returns the id of a pack entry's delta base; None if the entry is not a delta. Raises
+    DamagedPack.
+    """
     if header.base_offset is None:
         if header.base_oid is None and header.type_num not in TYPE_NAMES:
             raise pack.damaged(offset, f"entry of type {header.type_num}")
@@ -140,7 +143,7 @@ class Merger:
         return self._islands is None or self._islands.allows(oid, base)
 
     def copy_all(self, kind: int) -> None:
-        """Copies the objects of one type that are not written yet."""
+        """Copies to the merged pack all objects of the type `kind` that it does not have yet."""
         is_kind = bytes(one == kind for one in range(256))
         for pack in self._packs.largest_first:
             chosen = entry_types(self._packs, pack).translate(is_kind)
@@ -157,7 +160,9 @@ class Merger:
         self._file.seek(0, os.SEEK_END)
 
     def copy(self, oid: bytes, pack: PackFile, offset: int, end: int) -> None:
-        """Writes an object in its stored form, after those of its bases that are not written."""
+        """Copies a pack entry to the merged pack as it is stored, after any of its delta bases that
+        are not written yet.
+        """
         chain = [(oid, pack, offset, end)]  # each entry waits for the next one, its base
         waiting = {oid}
         while chain:
@@ -232,7 +237,8 @@ class Merger:
     def write_delta(
         self, oid: bytes, bases: Iterable[bytes], depth_max: int, bytes_now: int
     ) -> bool:
-        """Writes a new delta against the best of some written objects, if that saves enough.
+        """Writes an object to the merged pack as a new delta against the best of `bases`, which are
+        already written, if that saves enough bytes.
 
         A base at `depth_max` gives way to a shortcut. `bytes_now` is the inflated size of what
         would be written otherwise. Returns whether it wrote.

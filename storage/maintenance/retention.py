@@ -92,7 +92,7 @@ def pointers_to(files: Collection[bytes], packs: PackSet) -> Iterator[tuple[byte
 
 
 def pointer_at(packs: PackSet, pack: PackFile, offset: int) -> Pointer | None:
-    """Returns the LFS pointer that an entry holds, if it holds one."""
+    """Parses the pack entry at `offset` as an LFS pointer; returns None if it is not one."""
     if packs.size_at(pack, offset) in POINTER_BYTES and packs.type_at(pack, offset) == BLOB:
         return parse_pointer(packs.get_at(pack, offset)[1])
     return None

@@ -17,8 +17,8 @@ _PACK_BYTES_MIN = 32 * 1024  # a smaller pack is searched faster than one more f
 
 
 def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
-    """Returns how many bytes the last delta search of a pack covered, according to its marker file;
-    None if that is missing or unreadable.
+    """Returns how many bytes of packs the last repack of this pack searched for better deltas,
+    according to its marker file; None if that is missing or unreadable.
     """
     try:
         return int(derived_path(pack_path, digest, SEARCHED_KIND).read_bytes())
@@ -27,11 +27,15 @@ def searched_bytes(pack_path: Path, digest: bytes) -> int | None:
 
 
 def mark_searched(pack: PackFile, all_bytes: int) -> None:
-    """Records, on this node only, that a stored pack was searched for deltas."""
+    """Writes a marker file, on this node only, which says that a repack has already searched a
+    stored pack for better deltas.
+    """
     write_derived(pack, SEARCHED_KIND, b"%d\n" % all_bytes)
 
 
 def stage_searched(layout: GroupLayout, digest: bytes, pack_bytes: int, *, is_done: bool) -> None:
-    """Records whether a pack in quarantine was searched for deltas. The mark is replicated."""
+    """Writes a marker file which says whether the repack that built a pack in quarantine finished
+    its search for better deltas. The mark is replicated.
+    """
     if pack_bytes >= _PACK_BYTES_MIN:
         stage_derived(layout, digest, SEARCHED_KIND, b"%d\n" % (pack_bytes if is_done else 0))

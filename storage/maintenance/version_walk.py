@@ -1,4 +1,4 @@
-"""Finds the versions of each file and folder among the packs of a merge, the newest first.
+"""Finds the versions of each file and folder, the newest first, in the packs that are being merged.
 
 The packs may hold any part of a history, so a missing commit or tree just ends a step.
 """
@@ -26,7 +26,8 @@ class Version(NamedTuple):
 
 
 class VersionWalk:
-    """Groups trees and blobs into lineages: the versions of one path, also across moves.
+    """Groups trees and blobs into *lineages*, each with the versions of one path across renames, as
+    candidates for delta compression.
 
     `lineages` has them by object type. The first `tip_count` of them begin in the first commit.
     """

@@ -19,7 +19,7 @@ from quorepo.storage.operations.file_patterns import FilePatterns, Kind
 
 
 class FileRule(Struct, frozen=True):
-    """The patterns of a rule's protected files, and its name for refusals."""
+    """A rule that protects files: its path patterns, and its name for error messages."""
 
     name: str
     patterns: tuple[str, ...]
@@ -36,8 +36,8 @@ class CarriedEdit(NamedTuple):
 
 
 def prohibited(rules: Sequence[FileRule], edits: Sequence[CarriedEdit]) -> dict[CarriedEdit, str]:
-    """Returns the edits whose old path is outside a rule's protected files and whose new path is
-    inside, each with the rule's name.
+    """Returns the edits that a merge's rename detection moved from an unprotected file to one that
+    a rule protects, each with that rule's name.
     """
     found: dict[CarriedEdit, str] = {}
     for rule in rules:

@@ -74,8 +74,10 @@ class Resolved(Struct):
     allow_markers: bool = False
 
     def check_paths(self, conflicts: Collection[bytes], new_paths: Collection[bytes] = ()) -> None:
-        """Raises InvalidArgument unless the paths are exactly those of the conflicts.
-        `new_paths`, where conflicting files may have moved, can get content too."""
+        """Raises InvalidArgument unless the client has given exactly one resolution for each
+        conflicting path, and none for other paths. `new_paths`, where conflicting files may have
+        moved, can get content too.
+        """
         given = Counter(resolution.path for resolution in self.resolutions)
         extra = [one for one in self.resolutions if one.path not in conflicts]
         unknown = [one.path for one in extra if one.path not in new_paths]

@@ -98,8 +98,8 @@ class FilePatterns:
         self.top = self._place((number, 0) for number in range(len(self._patterns)))
 
     def step(self, folder: MatchState, name: bytes, kind: Kind) -> MatchState:
-        """Advances the matching state from a folder to its entry `name`. Windows takes a backslash
-        for a separator.
+        """Matches a rule's file patterns against one more path component: returns the state for the
+        entry `name`, given that of its `folder`. Windows takes a backslash for a separator.
         """
         if folder.is_protected:
             return folder
@@ -120,7 +120,7 @@ class FilePatterns:
         return folder.is_protected or not all(pattern.is_exception for pattern in patterns)
 
     def protects(self, path: bytes, kind: Kind = "file") -> bool:
-        """Returns whether a path is protected."""
+        """Returns whether a rule's file patterns protect a path."""
         *folders, last = path.split(b"/")
         place = self.top
         for name in folders:
@@ -203,7 +203,9 @@ def _encoded(text: str) -> bytes:
 
 
 def checked_file_patterns(given: Sequence[str]) -> list[str]:
-    """Returns the patterns without outer white space. Raises InvalidArgument for a useless one."""
+    """Validates a rule's patterns for protected files, and returns them without surrounding white
+    space. Raises InvalidArgument for a useless one.
+    """
     if len(given) > _PATTERNS_MAX:
         raise InvalidArgument(
             f"a rule has {_PATTERNS_MAX} file patterns at most", next_step="protect whole folders"

@@ -47,7 +47,9 @@ class Action:
 
 
 def check_path(path: bytes) -> None:
-    """Raises InvalidArgument unless a tree may have this path."""
+    """Raises InvalidArgument unless `path` is valid for a file in a commit: relative, not too long,
+    and without components such as `..` or `.git`.
+    """
     if not path or len(path) > PATH_BYTES_MAX:
         raise InvalidArgument(f"a path must have 1 to {PATH_BYTES_MAX} bytes, got {len(path)}")
     if path.startswith(b"/"):
@@ -128,8 +130,8 @@ def edit(
     converts: bool,
     own_urls: Sequence[str],
 ) -> tuple[bytes, list[str], dict[int, Pointer]]:
-    """Applies file actions to a tree. Returns the new tree's id, warnings about clones, and the new
-    LFS files by the index of their action.
+    """Applies a new commit's file writes, moves and deletions to a tree. Returns the new tree's id,
+    warnings about clones, and the new LFS files by the index of their action.
 
     `converts` stores the contents as `git add` would, by the attributes of the new tree. If
     clones would ask an LFS server outside `own_urls`, no content becomes a pointer.

@@ -121,7 +121,8 @@ class _Branch:
 
 
 class ListPushed(Job[list[dict[bytes, bytes]]]):
-    """The job that lists, for each push, the commits that the branch lacks.
+    """The job that lists, for each push that waits to land, its commits that the target branch
+    lacks.
 
     Each commit maps to its `_mark`, a hash of the author and message that survives a rebase. If the
     push has no merge commits, its newest commit comes first.

@@ -21,7 +21,9 @@ _REMEMBERED_LINES_MIN = 8  # a shorter run is found again as fast, and there may
 
 
 class IndexedLines:
-    """The old lines of one or more diffs, with the places of each distinct line."""
+    """The lines of a diff's old side, with an index from each distinct line to its positions;
+    several diffs can share it.
+    """
 
     def __init__(self, lines: Lines) -> None:
         self.lines = lines

@@ -116,7 +116,9 @@ class Conflicts(Struct, tag=True):
 
 
 class CleanMerge(Struct, tag=True):
-    """The result of a merge without conflicts: its bases, new tip, tree and response."""
+    """The result of a merge's dry run without conflicts: the merge bases, the new tip and tree, and
+    the response for the client.
+    """
 
     bases: list[bytes]
     tip: bytes

@@ -49,7 +49,9 @@ class RenameBudget:
         self._left = COMPARED_BYTES_MAX
 
     def spend(self, compared_bytes: int) -> None:
-        """Charges the budget for compared bytes. Raises TooMuchWork."""
+        """Deducts the bytes that rename detection has compared from its work budget. Raises
+        TooMuchWork.
+        """
         self._left -= compared_bytes
         if self._left < 0:
             raise TooMuchWork
@@ -90,8 +92,8 @@ def moved_folders(changes: Sequence[Change]) -> set[bytes]:
 def added_to_moved_folders(
     history: History, tree: bytes, folders: Collection[bytes], others: Sequence[Change]
 ) -> dict[bytes, list[bytes]]:
-    """Returns, by folder, the files that the other side's changes add to those of the renamed
-    `folders` that no longer exist in `tree`.
+    """Finds the files that one side of a merge (`others`) adds to `folders` that the other side
+    renamed, so that its `tree` lacks them; returns their paths by folder.
     """
     found: dict[bytes, list[bytes]] = defaultdict(list)
     for path in (change.path for change in others if folders and change.old is None):
@@ -104,8 +106,8 @@ def added_to_moved_folders(
 def renamed_folder_conflict(
     objects: NewObjects, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
 ) -> bytes | None:
-    """Returns a folder that one side renamed, but that still exists in the tree `merged` because
-    the other side added files to it. git reports that as a conflict.
+    """Returns a folder that one side of a merge renamed, but that still exists in the tree `merged`
+    because the other side added files to it. git reports that as a conflict.
     """
     history = objects.history
 
@@ -376,6 +378,6 @@ def _folder(path: bytes) -> bytes:
 
 
 def folders_above(path: bytes) -> Iterator[bytes]:
-    """Yields the folders of a path, from the nearest to the root."""
+    """Yields the parent folders of a path, from the nearest to the root."""
     while path:
         yield (path := _folder(path))

@@ -68,7 +68,9 @@ class NewObjects:
         return _Sources(self)
 
     def base_trees(self) -> list[tuple[bytes, bytes]]:
-        """Returns the id and content of stored trees whose entries the new trees may repeat."""
+        """Returns the id and content of the stored trees from which the new trees were edited, so
+        that verification can skip their unchanged entries.
+        """
         has_trees = any(kind == TREE for kind, _ in self._new.values())
         return list(self._bases.items()) if has_trees else []
 
@@ -139,7 +141,9 @@ class NewObjects:
         return found
 
     def edit_tree(self, tree: bytes | None) -> EditedTree:
-        """Returns a tree's entries for editing; none for None. Raises NotFound."""
+        """Returns an editable copy of a tree's entries; an empty one if `tree` is None. Raises
+        NotFound.
+        """
         if tree is None:
             return EditedTree({})
         return self._edited.pop(tree) if tree in self._edited else EditedTree(self.entries(tree))

@@ -81,7 +81,9 @@ class CommitFiles(Struct, tag=True):
     own_urls: Sequence[str] = ()  # of the cluster, which `.lfsconfig` may name
 
     def read(self, action: int, offset: int, count: int) -> bytes:
-        """Reads `count` bytes at `offset` of a file action's content. Blocks."""
+        """Reads `count` bytes at `offset` of the content that was uploaded for the commit's file
+        change number `action`. Blocks.
+        """
         start, end = self.actions[action].content or (0, 0)
         start, end = start + offset, min(end, start + offset + count)
         if self.content_file is None:
@@ -138,7 +140,9 @@ class Fetch(Struct, tag=True):
     oid: bytes
 
     def make(self, objects: NewObjects) -> tuple[bytes, OperationResponse]:
-        """Returns the ref's new value and the client's response, without creating an object."""
+        """Returns the id of the object that is copied from another repository, as the ref's new
+        value, with the response for the client; it creates no object.
+        """
         return self.oid, {"oid": self.oid.hex()}
 
 
@@ -146,7 +150,9 @@ Operation = Fetch | CommitFiles | ApplyPatch | MakeTag | Merge | Pick | Rebase
 
 
 class OperationResult(Struct, tag=True):
-    """The result of an operation: the ref's new value, and the pack of any new objects."""
+    """The result of a server-side commit, tag or merge: the ref's new value, and the pack of any
+    new objects.
+    """
 
     oid: bytes
     answer: OperationResponse
@@ -241,7 +247,9 @@ class RunOperation(Job[OperationResult | Conflicts]):
 
 
 class Refused(Struct, tag=True):
-    """The result of a merge check if the merge would fail with an error other than conflicts."""
+    """The result of a merge's dry run if the real merge would fail with an error other than
+    conflicts.
+    """
 
     message: str
 
@@ -289,7 +297,7 @@ def run_small_operation(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> OperationResult:
-    """Creates a small commit or tag in this process's memory, with the same result as the worker
+    """Creates a small commit or tag in memory, without a worker, with the same result as the worker
     job `RunOperation`. Call it inside `read_budget.run_with_budget`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.

@@ -68,7 +68,9 @@ class Hunk:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Binary:
-    """The data of a binary patch: a deflated content, or delta, of `size` bytes."""
+    """The data of a git binary patch: the zlib-compressed new content or delta, which inflates to
+    `size` bytes.
+    """
 
     is_delta: bool
     size: int

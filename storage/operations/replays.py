@@ -164,8 +164,8 @@ class Replay:
         return found
 
     def may_skip(self, commit: bytes, tree: bytes) -> bool:
-        """Returns whether a replayed commit that already has an equivalent on the target branch
-        (`copies`) can be skipped without losing its change.
+        """Returns whether a rebase may skip a commit that has an equivalent on the target branch
+        (`copies`), without losing its change.
 
         It can if `tree` has the change, or if the target itself has changed those lines again. A
         change that still applies was undone, and only the author knows whether it is wanted.
@@ -187,8 +187,8 @@ class Replay:
 
     @functools.cached_property
     def copies(self) -> dict[bytes, bytes]:
-        """Maps each replayed commit to its equivalent on the target branch, if there is one with
-        the same author, time and change.
+        """Maps each commit being rebased to an equivalent commit that the target branch already has
+        (same author, time and change), if there is one.
         """
         found: dict[bytes, bytes] = {}
         tree_of, own = self._objects.tree_of, defaultdict(list)

@@ -1,5 +1,5 @@
-"""Caches the renames on the target side of a rebase or a landing, so that the merge of each commit
-reads only the paths that the commit changes. git caches renames during a rebase too.
+"""Caches the renames on the target branch of a rebase or a landing, so that the merge of each
+commit reads only the paths that the commit changes. git caches renames during a rebase too.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ExactPaths(PathFilter):
         self._files = self._folders.union(paths)
 
     def matches(self, path: bytes) -> bool:
-        """Returns whether `path` is one of the given paths, or one of their parent folders."""
+        """Returns whether `path` is one of the filter's paths, or one of their parent folders."""
         return path in self._files
 
     def enters(self, folder: bytes) -> bool:
@@ -67,8 +67,8 @@ class TargetMoves:
         return entry[1] if entry else None
 
     def follow(self, before: bytes, after: bytes, paths: Collection[bytes]) -> dict[bytes, bytes]:
-        """Returns the final paths, on the target branch, of those of `paths` that were renamed
-        between the trees `before` and `after`.
+        """Maps each of `paths` that was renamed between the trees `before` and `after` to its
+        current path on the branch onto which commits are rebased.
         """
         found = self._find(before, after, paths)
         # An empty file, or one of several equal files, goes with its neighbours.
@@ -83,8 +83,9 @@ class TargetMoves:
     def narrowed(
         self, ancestor: bytes, ours: bytes, theirs: bytes, changes: Sequence[Change]
     ) -> tuple[list[Change], dict[bytes, Move]] | None:
-        """Returns only those changes and renames from `ancestor` to `ours` that affect the paths of
-        the replayed commit's `changes`; None if the merge must compare the whole trees.
+        """Returns only those changes and renames from `ancestor` to `ours` that affect the paths
+        which one rebased commit `changes`, to speed up its three-way merge; None if the merge must
+        compare the whole trees.
         """
         at, touched = self.at, {change.path: change for change in changes}
         if not all(at(theirs, folder) for folder in moved_folders(changes)):
@@ -106,8 +107,8 @@ class TargetMoves:
     def added_to_moved_folders(
         self, ancestor: bytes, changes: Sequence[Change]
     ) -> dict[bytes, list[bytes]]:
-        """Returns, by folder, the files that `changes` add to folders that the target branch has
-        renamed.
+        """Returns, by folder, the files that a rebased commit's `changes` add to folders that the
+        target branch has renamed.
         """
         above = {one for c in changes if c.old is None for one in folders_above(c.path)}
         gone = {one for one in above if self.at(self._start, one) and not self.at(self._onto, one)}

@@ -103,8 +103,10 @@ class ThreeWay:
         return (conflicts if texts is None else merge.with_texts(conflicts, texts)) or tree
 
     def merge_bases(self, ancestor: bytes, ours: bytes, theirs: bytes, work_tree: bytes) -> bytes:
-        """Merges two merge bases into the ancestor tree of an outer merge. As in git, a conflict
-        gets content that neither side of the outer merge has. `work_tree` is ours of that merge."""
+        """Merges two merge bases into a virtual ancestor tree, as git's recursive merge does when a
+        merge has several bases. As in git, a conflict gets content that neither side of the outer
+        merge has. `work_tree` is ours of that merge.
+        """
         merge = _Merge(self._objects, self._contents, ours, work_tree, is_base=True)
         tree = merge.run(ancestor, theirs, self._budget)
         self._carried_in_bases += merge.carried_edits({})

@@ -24,7 +24,9 @@ _CONFLICTS_MAX = 100
 
 
 class Trial(Struct):
-    """The result of a trial merge. Without `merged`, it has conflicts or exceeded its budget."""
+    """The result of merging two commits in memory, to preview a merge: the merged tree, or the
+    conflicts. Without `merged`, it has conflicts or exceeded its budget.
+    """
 
     merged: UnstoredTree | None = None
     conflict_count: int = 0

@@ -44,7 +44,8 @@ _INFLATE_STEP_BYTES = 2048  # zlib copies what follows an entry in its last step
 def first_fault(
     folder: Path, refs: Sequence[tuple[bytes, bytes]], object_format: ObjectFormat
 ) -> str:
-    """Describes the first missing or damaged object; returns "" if the repository is intact.
+    """Describes the first missing or damaged object that `refs` reach in the bare repository
+    `folder`; returns "" if it is intact.
 
     `refs` are names with their raw ids.
     """

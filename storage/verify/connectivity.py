@@ -43,7 +43,9 @@ class Connectivity:
         self._referred = bytearray(count)
 
     def refer(self, oid: bytes, type_num: int) -> None:
-        """Records a reference to `oid` with this type. Raises CorruptPack if the types conflict."""
+        """Records that a pushed object refers to `oid` and expects it to have the type `type_num`.
+        Raises CorruptPack if the types conflict.
+        """
         number = self._objects.get(oid)
         if number is None:
             known = self._open.setdefault(oid, type_num)
@@ -65,8 +67,10 @@ class Connectivity:
         self._referred[self._objects[oid]] = 1
 
     def check_references(self) -> None:
-        """Checks at the end that the repository has each referenced object that the pack lacks.
-        Raises CorruptPack; its metadata `missing` and `missing_type` name an absent object."""
+        """Checks, after a pushed pack was read, that the repository has each object that the pack
+        refers to but lacks. Raises CorruptPack; its metadata `missing` and `missing_type` name an
+        absent object.
+        """
         for oid, type_num in self._open.items():
             located = self._existing.locate(oid)
             if located is None:

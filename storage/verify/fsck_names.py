@@ -1,4 +1,5 @@
-"""File names that are dangerous in a checkout, on any file system: `.git` and its disguises.
+"""Recognizes file names that are dangerous in a checkout on any file system, such as `.git` and its
+alternative spellings.
 
 Owns git's rules (path.c: is_ntfs_dotgit, is_ntfs_dot_generic; utf8.c: is_hfs_dotgit): NTFS drops
 trailing dots and spaces, knows `git~1` and streams (`.git:x`), HFS+ ignores some code points. Knows

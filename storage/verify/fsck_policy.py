@@ -122,7 +122,9 @@ def can_be_relaxed(message_id: str) -> bool:
 
 
 def advice_for(path: str, message_id: str) -> str:
-    """Returns the next step after a refusal: the setting that allows this flaw, if one does."""
+    """Returns advice for a push that fsck refused: the setting that allows `message_id` in the
+    repository `path`; empty if no setting does.
+    """
     if not message_id or not can_be_relaxed(message_id):
         return ""
     key = json.dumps(path, ensure_ascii=False)  # TOML quotes in the same way

@@ -51,7 +51,9 @@ class Ingest(Job[Ingested]):
         return self.against(context.repository.open(), context)
 
     def against(self, existing: PackSet, context: JobContext) -> Ingested:
-        """Runs the job with the repository's packs, which are open already."""
+        """Verifies and indexes the pushed pack against the repository's already opened packs
+        `existing`.
+        """
         refused: dict[bytes, str] = {}
         usable = None
         if self.fork is not None:
@@ -103,7 +105,9 @@ class IngestSeveral(Job[list[Ingested | None]]):
     jobs: list[Ingest]
 
     def run(self, context: JobContext) -> list[Ingested | None]:
-        """Verifies each small pushed pack separately; None for one that needs a job of its own."""
+        """Verifies several small pushed packs, each separately; the result is None for a pack that
+        fails here and must be verified again in its own job.
+        """
         inflated = min(context.limits.inflated_bytes_max(0), _SHARED_INFLATED_BYTES_MAX)
         limits = dataclasses.replace(context.limits, push_inflated_bytes_max=inflated)
         existing, context = context.repository.open(), JobContext(context.repository, limits)

@@ -33,7 +33,9 @@ class Excerpt[T](Job[T]):
     oid: bytes
 
     def of(self, kind: int, content: bytes) -> T:
-        """Computes the excerpt from the object's type number and whole content."""
+        """Extracts the part of an object that this job returns, given the object's type number and
+        whole content.
+        """
         raise NotImplementedError
 
     def run(self, context: JobContext) -> T:
@@ -46,7 +48,9 @@ class Excerpt[T](Job[T]):
 
 
 class NeedsExcerpt(TooMuchWork):
-    """Raised when a read cannot continue until a worker has run `job` on `repository`."""
+    """Raised when a read needs part of an object that is too large for this process; it is retried
+    after a worker has run `job` on `repository`.
+    """
 
     def __init__(self, job: Excerpt[Any], repository: PackSetDescription) -> None:
         super().__init__()
@@ -55,8 +59,8 @@ class NeedsExcerpt(TooMuchWork):
 
 
 def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
-    """Returns the part of a large object that a worker has extracted with `job` for this read.
-    Raises NeedsExcerpt if this read has none yet.
+    """Returns the part of a large object that `job` extracts, if a worker has already run the job
+    for the current request. Raises NeedsExcerpt if this read has none yet.
     """
     budget = current_budget()
     if isinstance(budget, ThreadBudget) and (key := job.key()) in budget.excerpts:
@@ -67,8 +71,8 @@ def excerpt[T](objects: PackSet, job: Excerpt[T]) -> T:
 
 
 def cache_excerpt[T](budget: ThreadBudget, job: Excerpt[T], found: T) -> bool:
-    """Stores a worker's result in the read's budget, for the retry of the read. Returns False if it
-    then holds too much.
+    """Caches the part of a large object that a worker extracted (`found`) in the request's
+    `budget`, where the retried read finds it. Returns False if it then holds too much.
     """
     budget.excerpts[job.key()] = found
     budget.excerpt_bytes += max(_EXCERPT_BYTES_MIN, len(encode(found)))

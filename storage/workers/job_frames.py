@@ -91,7 +91,9 @@ def _decode_path(kind: type, value: object) -> Path:
 
 @functools.cache
 def result_type(request: Any) -> Any:
-    """Returns `T` for a class of requests that is declared as `class Request(Base[T])`."""
+    """Returns the result type `T` of a request class that is declared as `class
+    Request(Base[T])`.
+    """
     (result,) = get_args(request.__orig_bases__[0])
     return result
 

@@ -67,8 +67,9 @@ class Job[T](Struct, forbid_unknown_fields=True):
         return []
 
     def for_trial(self) -> Job[T] | None:
-        """Returns a version of the job that a spare worker may start speculatively and kill, or
-        None. If that trial run finishes, it replaces this job.
+        """Returns a variant of this job that is safe to kill and run again, or None if there is
+        none. A spare worker may start that variant speculatively; if it finishes, it replaces this
+        job.
         """
         return self
 
@@ -116,8 +117,8 @@ class JobHeader(Struct):
         return cls(f"{type(job).__module__}:{type(job).__name__}", rest, slot, kept)
 
     def whole_repository(self, known: PackLists) -> PackSetDescription:
-        """Rebuilds the repository's full pack list from the packs that the worker remembers in
-        `known`, and stores the list there.
+        """Returns the repository's description with its full pack list, by combining the packs in
+        this message with those that the worker cached in `known`, and updates that cache.
         """
         kept = known.get(self.slot, ())[: self.kept]
         if len(kept) != self.kept:

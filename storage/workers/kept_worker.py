@@ -32,7 +32,7 @@ class ReusedWorker:
 
     @property
     def is_running(self) -> bool:
-        """Whether there is a process now."""
+        """Whether the worker process is currently running."""
         return self._pool is not None
 
     async def run[T](

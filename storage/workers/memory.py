@@ -149,7 +149,9 @@ class MemorySlots:
                 resource.setrlimit(resource.RLIMIT_DATA, self._rlimit)
 
     def release(self) -> None:
-        """Frees this worker's slot for a job that uses much memory, if the last job took one."""
+        """Releases this worker's permission to run a job that uses much memory, if its last job
+        acquired one.
+        """
         self._is_large = False
         if self._file >= 0:
             os.close(self._file)

@@ -39,8 +39,8 @@ class _Timeout(NamedTuple):
 
 
 class QueueOrder:
-    """Chooses the next request of an overloaded queue, using the client timeouts that it has
-    observed during the current backlog.
+    """Chooses which queued request gets the next slot: normally in order of arrival, but the newest
+    first while clients time out before their requests finish.
     """
 
     def __init__(self) -> None:
@@ -72,7 +72,9 @@ class QueueOrder:
             self._timeouts[scope] = _Timeout(seconds, now_s + _KEPT_FACTOR * seconds)
 
     def note_turn(self, scope: Scope, now_s: float) -> None:
-        """Records when a caller last got a slot, for fairness during a backlog."""
+        """Records the time at which a caller got a slot, so that callers take turns fairly while
+        the queue is overloaded.
+        """
         if not self._timeouts:
             return
 
@@ -85,8 +87,9 @@ class QueueOrder:
             del self._turns_s[oldest]
 
     def patient_after_s(self, scope: Scope, now_s: float) -> float:
-        """Returns how many seconds a queued request of this user and caller (`scope`) must have
-        waited before newer ones may no longer overtake it; usually 0.
+        """Returns the wait, in seconds, after which an overloaded queue assumes that a client in
+        `scope` (user, caller) will not time out, and stops serving newer requests before it; 0 if
+        no client has timed out recently.
         """
         if not self._timeouts:
             return 0.0

@@ -40,22 +40,22 @@ def admitted() -> Iterator[None]:
 
 
 def named(user: str, name: str) -> str:
-    """Returns the key under which slots are counted for one of a user's several callers, told apart
-    by `name`; without a name, the user's own key.
+    """Returns the key under which slots are counted for a named client of `user`, such as one of
+    its tokens; without a name, the user's own key.
     """
     return f"{user}{_BEFORE_NAME}{name}" if name else user
 
 
 def user_of(caller: str) -> str:
-    """Returns the user's name from a caller's key, which may also name one of that user's callers
-    (`named`).
+    """Returns the user part of a key under which slots are counted. The key may also have the name
+    of one of the user's clients (`named`).
     """
     return caller.partition(_BEFORE_NAME)[0]
 
 
 def has_capacity(count_max: int, holders: Collection[str], caller: str) -> bool:
-    """Returns whether `caller` may take another of `count_max` fairly shared slots; `holders` names
-    the holder of each taken slot. `holders` has a name per slot.
+    """Returns whether `caller` may take another of `count_max` fairly shared slots. `holders` names
+    the holder of each taken slot.
     """
     shares = Shares(count_max)
     for holder, count in collections.Counter(holders).items():
@@ -200,11 +200,11 @@ class FairQueue[Slot]:
 
     @property
     def waiting(self) -> list[Waiter[Slot]]:
-        """All waiters."""
+        """All requests that wait in the queue for a slot."""
         return [waiter for queue in self._queues.values() for waiter in queue.waiters]
 
     def join(self, caller: str, about: str = "") -> Waiter[Slot]:
-        """Adds a new waiter at the end of the line."""
+        """Queues a new request of `caller` for a slot, and returns it."""
         given: asyncio.Future[Slot] = asyncio.get_running_loop().create_future()
         scope = user_of(caller), caller
         waiter = Waiter(caller, given, scope, _now_s(), about, _is_admitted.get())
@@ -212,15 +212,16 @@ class FairQueue[Slot]:
         return waiter
 
     def add(self, waiter: Waiter[Slot]) -> None:
-        """Adds a waiter at the end of the line. It may wait in another line too."""
+        """Appends an existing request for a slot to the queue. It may wait in another queue too."""
         if waiter.caller not in self._queues:
             self._queues[waiter.caller] = _CallerQueue()
         self._queues[waiter.caller].waiters[waiter] = None
         self.length += 1
 
     def check_capacity(self, waiter: Waiter[Slot], what: str) -> None:
-        """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
-        in the message."""
+        """Removes the waiter and raises Unavailable if the queue, or its user's share of it, is
+        full. `what` names the waiters in the message.
+        """
         if waiter.given.done() or waiter.is_admitted:
             return
         callers = [other.caller for other in self.waiting if not other.is_admitted]
@@ -238,7 +239,7 @@ class FairQueue[Slot]:
             raise Unavailable(why, next_step="try again in a few seconds, or try another node")
 
     def leave(self, waiter: Waiter[Slot]) -> None:
-        """Removes the waiter from the line, if it is there."""
+        """Removes the waiter from the queue, if it is there."""
         queue = self._queues.get(waiter.caller)
         if queue is None or waiter not in queue.waiters:
             return
@@ -293,7 +294,8 @@ class FairQueue[Slot]:
         self.held.add(waiter.caller, 1)
 
     def ended(self, waiter: Waiter[Slot], *, has_timed_out: bool = False) -> None:
-        """Frees the waiter's slot, and moves its caller behind all others.
+        """Frees the slot that `waiter` was given, and moves its caller's other requests behind
+        those of all other callers.
 
         The holder's own task should call this, so that the line notices if the client has left.
         `has_timed_out`: the holder gave up, at a time limit that includes its wait.
@@ -346,7 +348,7 @@ class Slots:
         return waiter
 
     def end(self, waiter: Waiter[None]) -> None:
-        """Frees the waiter's slot, or ends its wait."""
+        """Frees the slot that `waiter` holds, or removes it from the queue if it still waits."""
         if waiter.given.cancelled() or not waiter.given.done():
             self.line.leave(waiter)
             return
@@ -403,7 +405,9 @@ class FairSemaphore:
 
     @contextlib.asynccontextmanager
     async def slot(self, caller: str, about: str = "") -> AsyncIterator[bool]:
-        """Holds a slot; yields whether it is extra. Raises Unavailable when too many wait."""
+        """Waits for a slot and holds it during a `with` block; yields whether it is one of the
+        extra slots for callers that have waited long. Raises Unavailable when too many wait.
+        """
         waiter = self._line.join(caller, about)
         self._serve()
         self._line.check_capacity(waiter, self._what)

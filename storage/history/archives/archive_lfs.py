@@ -60,7 +60,9 @@ class LfsContent:
         self._file.close()
 
     def read(self, count: int = -1, /) -> bytes:
-        """Reads the next bytes. The last read raises if the file's hash is wrong."""
+        """Reads up to `count` bytes of the LFS file, or all the rest. The last read raises if the
+        file's hash is wrong.
+        """
         count = self._left if count < 0 else min(count, self._left)
         piece = self._file.read(count)
         self._hash.update(piece)

@@ -43,7 +43,9 @@ class TarWriter:
             self.write(tarfile.TarInfo.create_pax_global_header({"comment": comment}))
 
     def begin(self, path: bytes, mode: int, size: int = 0, link: bytes = b"") -> None:
-        """Starts an entry with git's `mode`. The caller then writes its `size` bytes."""
+        """Writes the tar header of a file, folder or link, whose `mode` is git's. The caller then
+        writes its `size` bytes.
+        """
         template = self._templates.get(mode)
         name = path + b"/" if mode == _FOLDER and not path.endswith(b"/") else path
         if template and len(name) <= LENGTH_NAME and name.isascii() and size < _SIZE_LIMIT:

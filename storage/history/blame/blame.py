@@ -29,7 +29,8 @@ _Source = tuple[bytes, bytes, bool, FileVersion | None]
 
 
 class WantedLines:
-    """Maps the lines of one version of a file to the lines of the blamed file.
+    """The lines that a blame still traces in one older version of a file, each mapped to its line
+    number in the blamed file.
 
     `lines[i]` is the line of the blamed file that comes from line `start + i` of this version, or
     None if the blame does not need that line. Lines count from 0. Versions usually differ little,
@@ -55,8 +56,8 @@ class WantedLines:
         return cls(0, lines)
 
     def runs(self) -> list[tuple[int, int, int]]:
-        """Returns the runs of consecutive lines as (start in this version, start in the blamed
-        file, length).
+        """Returns the lines that a blame still traces in one version of a file, as runs of (start
+        in that version, start in the blamed file, length).
         """
         found = []
         start, lines = 0, self.lines
@@ -70,8 +71,9 @@ class WantedLines:
         return found
 
     def move(self, changed: Sequence[Hunk]) -> list[WantedLines]:
-        """Renumbers the lines that a blame still traces to match the file's parent version, before
-        the hunks `changed`; returns the lines that those hunks introduced.
+        """Renumbers the lines that a blame still traces to their positions in the file's previous
+        version, given the diff hunks `changed`; removes and returns the lines that those hunks
+        added.
         """
         lines, start = self.lines, self.start
         kept = []
@@ -141,8 +143,8 @@ class BlamedLines(Struct, frozen=True):
 
     @property
     def path_bytes(self) -> int:
-        """The combined length of the file's paths in the blamed commit and in its parent, which no
-        limit bounds.
+        """The combined length of the file's paths in the blamed commit and in its parent. No limit
+        bounds it.
         """
         return len(self.original_path) + (len(self.previous[1]) if self.previous else 0)
 

@@ -19,7 +19,9 @@ _STEPS_OF_ONE = 4  # commits that leave the file as it is cost as much as readin
 
 
 class Versions:
-    """Finds the commit that introduced a file's version, and the prior version, for one query."""
+    """Finds, for a blame, the commit that introduced a version of a file, and the version before
+    it.
+    """
 
     def __init__(self, history: History) -> None:
         self._history = history
@@ -37,8 +39,10 @@ class Versions:
         return self._walked(commit, path, blob)
 
     def before(self, commit: bytes, blob: bytes) -> tuple[bytes, bytes] | None:
-        """Returns the commit's only parent and the previous version of `blob` in it. Returns None
-        if there is none, or if the tables of changes cannot tell."""
+        """Returns the only parent of `commit`, and the id of the blob that `commit` replaced with
+        `blob`. Returns None if there is none, or if the precomputed tables of changes do not record
+        it.
+        """
         if (found := walker_with(self._lines, commit)) is None:
             return None
         line, rank = found

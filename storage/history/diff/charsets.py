@@ -18,7 +18,9 @@ _CHARACTERS_PER_ODD = 20
 
 
 def charset_of(start: bytes, *, is_whole: bool) -> str | None:
-    """Detects `utf-8`, `utf-16` or `utf-32`; returns empty for other text, and None for binary."""
+    """Detects from a file's first bytes whether it is `utf-8`, `utf-16` or `utf-32`; returns "" for
+    other text, and None for binary data.
+    """
     name = _marked_charset(start) or "utf-8"
     try:
         text = codecs.getincrementaldecoder(name)().decode(start, is_whole)

@@ -29,7 +29,9 @@ Line = tuple[str, int, int, bytes]
 
 
 class Content(Struct):
-    """The size of one version of a file. For an LFS pointer it describes the LFS file."""
+    """The size of the old or the new version of a file on a page of a diff. For an LFS pointer it
+    describes the LFS file.
+    """
 
     size: int
     lfs_oid: bytes = b""

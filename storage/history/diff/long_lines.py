@@ -32,7 +32,8 @@ def counterparts(lines: list[bytes], others: list[bytes]) -> dict[bytes, bytes]:
 
 
 def shortened(line: bytes, other: bytes, bytes_max: int) -> bytes:
-    """Returns about `bytes_max` bytes of a line, with `…` for each omitted part.
+    """Shortens a long line of a diff to about `bytes_max` bytes around its differences from
+    `other`, with `…` for each omitted part.
 
     It keeps the first and the last place where it differs from `other`; without one, its start.
     Both lines are cut at the same text, or the words beside a cut would look changed.

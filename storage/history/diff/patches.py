@@ -188,7 +188,9 @@ def quoted(path: bytes) -> bytes:
 
 
 def content_of(history: History, side: Side | None) -> bytes:
-    """Returns what a diff compares for one side of a change."""
+    """Returns the text that a diff compares for the old or new side of a file: its blob, a
+    `Subproject commit` line for a submodule, or nothing if it is absent.
+    """
     if side is None:
         return b""
     if not _is_blob(side):

@@ -87,7 +87,9 @@ class Similarity:
             yield new, sorted(numbers[first:stop])
 
     def may_be_alike(self, old: Side, new: Side) -> bool:
-        """Returns whether two files are too large to compare, but could be a rename by size."""
+        """Returns whether two files are too large for rename detection to compare, yet close enough
+        in size to be a rename.
+        """
         if not (old.is_regular and new.is_regular):
             return False
         sizes = self._size(old), self._size(new)

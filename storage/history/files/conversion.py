@@ -55,7 +55,9 @@ class Conversion:
 
     @property
     def codec(self) -> str | None:
-        """Python's name of the encoding; None without an encoding, or for an unknown encoding."""
+        """Python's codec name for the path's `working-tree-encoding`; None if that is unset or
+        unknown.
+        """
         if marked := _WITH_BOM.fullmatch(self.encoding):
             return f"utf-16-{marked[1].decode()}"
         # iconv also knows the spellings UTF16LE and UCS-2LE.

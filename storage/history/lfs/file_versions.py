@@ -19,7 +19,9 @@ _NESTED_BASES_MAX: Final = 50
 
 
 class Conflict(enum.Enum):
-    """The result of a merge that is not clean. It equals no version."""
+    """The marker for a file that conflicts when several commits are merged. It equals no
+    version.
+    """
 
     CONFLICT = enum.auto()
 
@@ -31,7 +33,9 @@ type MergeFiles = Callable[[File, File, File], File | Conflict]  # base, ours, t
 
 
 class FileVersions:
-    """Looks up versions of files. Without `merge_files`, changes of both sides conflict."""
+    """Looks up the (mode, blob id) that a file has in a commit, or would have in a merge of several
+    commits. Without `merge_files`, changes of both sides conflict.
+    """
 
     def __init__(self, history: History, merge_files: MergeFiles | None = None) -> None:
         self._history = history
@@ -40,7 +44,7 @@ class FileVersions:
         self._merged_bases: dict[tuple[tuple[bytes, ...], bytes], Merged] = {}
 
     def in_commit(self, commit: bytes, path: bytes) -> Version:
-        """Returns the version that a commit has."""
+        """Returns (mode, id) of the file at `path` in a commit; None if there is no file."""
         entry = self._history.entry(self._history.commit(commit).tree, path.split(b"/"))
         return None if entry is None or is_folder(entry[0]) else entry
 

@@ -111,7 +111,9 @@ class Paths(Struct):
 
 
 class Uses(Paths):
-    """The paths of some LFS pointers, and whether clones get their files from another server."""
+    """The paths at which a pushed tip adds certain LFS pointers, and whether its `.lfsconfig` names
+    another LFS server.
+    """
 
     is_elsewhere: bool
 
@@ -271,7 +273,9 @@ class FindDiscarded(Job[list[Paths]]):
     paths: Sequence[bytes]
 
     def run(self, context: JobContext) -> list[Paths]:
-        """Returns, for each branch update, the given paths whose latest change it discards."""
+        """Returns, for each force push of a branch, those of the job's `paths` whose latest change
+        it discards.
+        """
         files = _Files(open_with_new(context.repository, self.packs), self.paths)
         found = (sorted(files.discarded(old, new)) for old, new in self.updates)
         return [Paths(len(paths), paths[:_PATHS_MAX]) for paths in found]

@@ -123,9 +123,10 @@ class FirstParents:
         date_min: int = 0,
         passed: bytearray | None = None,
     ) -> int:
-        """Follows first parents from the topological index `rank`, and returns the index of the
-        first commit that may change a path with one of these hashes, is not above `floor`, is older
-        than `date_min`, or whose parent is outside the pack.
+        """Skips along first parents over the commits that change none of the paths with these
+        `hashes`, and returns the topological index of the commit at which it stops. It starts at
+        the index `rank`. It also stops at an index not above `floor`, at a commit older than
+        `date_min`, and at one whose parent is outside the pack.
 
         It also stops at a rank that is flagged in `passed`. It flags those that it passes, but may
         omit that without a `date_min`: the caller then has no other commit that could lead there.
@@ -170,8 +171,8 @@ class FirstParents:
 
 
 def first_parent_walkers(history: History, *, only_closed: bool = False) -> list[FirstParents]:
-    """Returns an object that follows first parents for each pack that has a precomputed table of
-    what its commits changed.
+    """Returns a fast first-parent walker for each of the repository's packs that has a derived
+    table of the paths that its commits changed.
     """
     objects = history.objects
     return [
@@ -182,8 +183,8 @@ def first_parent_walkers(history: History, *, only_closed: bool = False) -> list
 
 
 def walker_with(lines: Iterable[FirstParents], commit: bytes) -> tuple[FirstParents, int] | None:
-    """Finds which of the per-pack first-parent walkers `lines` has the commit, and returns the
-    first such walker with the commit's topological index in its pack.
+    """Returns the first of the per-pack commit walkers `lines` whose pack contains `commit`, with
+    the commit's topological index in that pack; None if there is none.
     """
     for line in lines:
         if (rank := line.rank(commit)) is not None:

@@ -1,5 +1,5 @@
-"""Speeds up long commit walks inside a pack that contains all their ancestors, by using integer
-indexes (*ranks*) from its table of changes instead of ids.
+"""Speeds up long commit walks in a pack that contains all ancestors of its commits, by addressing
+commits by their precomputed topological indexes (*ranks*) instead of their ids.
 
 Most of a large history is in one closed pack. Once a walk has left the newer packs behind, it needs
 neither ids nor the commit graph, and a commit costs a tenth of the time or less.
@@ -20,9 +20,9 @@ _MARKS_PER_STEP, _RANKS_PER_STEP = 64, 16  # of a budget
 
 
 def commits_until_check(history: History, queued: int) -> int:
-    """Returns how many commits a walk visits before it checks whether it can switch to the faster
-    walk within one pack (`closed_pack_with`). That check takes longer with more queued commits and
-    more packs, so it then runs less often.
+    """Returns how many commits a history walk visits before it checks again whether the rest of the
+    history lies in one pack, where it can walk faster (`closed_pack_with`). That check takes longer
+    with more queued commits and more packs, so it then runs less often.
     """
     return max(_COMMITS_PER_TABLE_CHECK, queued, len(history.objects.packs))
 
@@ -50,8 +50,9 @@ def count_reached(history: History, table: PackChanges, tips: Iterable[bytes]) -
 def reaching(
     history: History, table: PackChanges, target: bytes, ranks: Mapping[bytes, int]
 ) -> set[bytes]:
-    """Returns the commits that reach `target`, among those that `ranks` maps to their topological
-    indexes in one pack. That pack must be closed, and its `table` must have `target`.
+    """Returns those commits in `ranks` that have `target` as an ancestor, or are `target`. `ranks`
+    maps commits of one pack to their topological indexes. That pack must be closed (contain all
+    their ancestors), and its `table` must have `target`.
     """
     low = table.rank(target)
     assert low is not None
@@ -69,8 +70,8 @@ def ranks_by_date(
     since: int | None,
     first_parent: bool,
 ) -> Iterator[int]:
-    """Finishes a log by committer date inside one pack, and yields the topological indexes of the
-    remaining commits.
+    """Continues a `git log` walk whose remaining history lies in one pack, and yields each commit's
+    topological index in that pack, newest committer date first.
 
     `waiting` is the walk's queue, in order, and `reached` has all commits that it ever queued.
     """

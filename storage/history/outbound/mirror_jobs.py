@@ -46,7 +46,9 @@ class PushSteps(Query[list[bytes]]):
 
 
 class TipsContaining(Query[set[bytes]]):
-    """The query for the `tips` whose history has the commit `oid`, or the commit of that tag."""
+    """The query for those of `tips` whose history contains the commit `oid`; a tag is peeled to its
+    commit.
+    """
 
     label = "mirror_tips"
     starts_in = "worker"

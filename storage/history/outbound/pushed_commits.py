@@ -61,8 +61,8 @@ class DescribePush(Query[Pushed]):
         return _with_list(pushed, history, *ends) if ends else pushed
 
     def run(self, context: JobContext) -> Pushed:
-        """Runs the query, but omits the list of commits if that takes too long. Whether the push
-        was forced is always determined.
+        """Describes a push's commits for a webhook, but omits the list of commits if computing it
+        takes too long. Whether the push was forced is always determined.
         """
         pushed, ends = self._without_list(cached_history(context.repository))
         if ends:

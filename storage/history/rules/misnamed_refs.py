@@ -31,7 +31,7 @@ def misleading_id(name: bytes, value: bytes | None) -> bytes:
 
 
 def misnamed(reader: CommitReader, refs: Sequence[Ref]) -> list[Ref]:
-    """Returns the refs that are named after another commit of the repository."""
+    """Returns the refs whose name is the full id of a stored commit to which they do not point."""
     objects = reader.objects
     return [
         (name, value)

@@ -180,7 +180,9 @@ def changed_blobs(
 
 
 def open_with_new(repository: PackSetDescription, new: Sequence[NewPack]) -> CommitReader:
-    """Reads the repository as if it had the new packs."""
+    """Returns a commit reader over the repository's packs plus the pushed packs `new`, which it
+    does not contain yet.
+    """
     return CommitReader(with_new(repository, repository.open(), new))
 
 

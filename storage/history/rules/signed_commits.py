@@ -102,8 +102,8 @@ class ListSigners(Job[tuple[set[str], set[str]]]):
     commits_max: int = 0  # see `new_commits`
 
     def run(self, context: JobContext) -> tuple[set[str], set[str]]:
-        """Returns the ids of the keys that signed the new commits, and the callers for whom the
-        server is said to have signed.
+        """Returns the ids of the keys that signed the pushed commits, and the users on whose behalf
+        those commits claim that the server signed them.
         """
         reader = open_with_new(context.repository, self.packs)
         tips, accepted = reader.roots(self.tips).commits, [*self.accepted]

@@ -1,4 +1,6 @@
-"""Text in the encodings that commits and attributes name. Python's codecs stand in for iconv."""
+"""Converts text from the character encodings that commit headers and git attributes name. Python's
+codecs stand in for iconv.
+"""
 
 from __future__ import annotations
 
