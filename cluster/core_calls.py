@@ -183,8 +183,9 @@ class _Session(_Frames):
 async def serve_calls(
     servicer: Any, socket_path: Path, stack: contextlib.AsyncExitStack, grace_s: float
 ) -> None:
-    """Serves the frequent calls next to `socket_path` until `stack` closes. Running calls then get
-    `grace_s` to finish."""
+    """Serves the edge's frequent calls to the core without gRPC, on a Unix socket next to
+    `socket_path`, until `stack` closes. Running calls then get `grace_s` to finish.
+    """
     tasks: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     sessions: list[_Session] = []
@@ -273,7 +274,9 @@ class CoreCalls:
                     await asyncio.sleep(_RECONNECT_S)
 
     async def call(self, request: Message, timeout_s: float) -> Any:
-        """Calls the method for `request`'s type. Raises AioRpcError, as gRPC's stub does."""
+        """Sends a request from the edge to the core, and returns the response; the request's type
+        selects the method. Raises AioRpcError, as gRPC's stub does.
+        """
         connection = self._connection
         if connection is None or connection.is_lost:
             raise _error(grpc.StatusCode.UNAVAILABLE, "no connection to the core")

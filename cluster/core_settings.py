@@ -57,7 +57,9 @@ class CoreSettings:
     changes: Changes | None = None  # shared with the edge
 
     def on_change(self, stores: Iterable[StateStore] = ()) -> None:
-        """Notifies the edge of a changed state, and publishes these stores' applied indexes."""
+        """Notifies the edge process that a state has changed, and publishes the applied log index
+        of each database in `stores`.
+        """
         if self.changes is None:
             return
         for store in stores:

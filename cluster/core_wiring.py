@@ -135,8 +135,8 @@ def build_node(
     repair: Callable[[], RepairWithoutRaft | None],
     end_process: Callable[[BaseException], None],
 ) -> NodeParts:
-    """Constructs the core's components that found or join a cluster, and that answer the edge and
-    the peers until the Raft groups run.
+    """Constructs the components that the core needs before its Raft groups run: those that found or
+    join a cluster, and those that answer the edge and the peers meanwhile.
 
     They outlive that phase, so they look up what comes later: `groups()` is None until
     `start_groups` has returned, and `repair()` is the last repair that ran before it, if any.
@@ -248,7 +248,9 @@ def _build_pause_and_probe(
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PackParts:
-    """The parts that copy packs between nodes, and check merged ones."""
+    """The core's components that copy packs between nodes, and verify that merged packs lose no
+    objects.
+    """
 
     sources: Callable[[int, str], Sequence[PeerAddress]]
     checks: ReplacementChecks
@@ -347,7 +349,9 @@ def start_groups(
     fence: Fence,
     restart: Callable[[], None],
 ) -> GroupParts:
-    """Builds and starts the Raft groups and all that depends on them; `stack` stops them."""
+    """Builds and starts the Raft groups and the components that depend on them; closing `stack`
+    stops them.
+    """
     # Again, because a repair or a snapshot may have replaced the state since the node started.
     with contextlib.suppress(DamagedState):  # the start after the repair asks again
         reached = disk.stores[GROUP_DIRECTORY].read("reading the level of", cluster_level)

@@ -64,7 +64,8 @@ class DeletionPause:
         return max(0, self._log_time_ms() - int(1000 * self._clock()))
 
     def left_s(self) -> float:
-        """Returns the seconds for which deletion stays paused, or 0.
+        """Returns the remaining seconds for which time-based deletion is paused, as after a forward
+        jump of the clock; 0 if it is not.
 
         Read the time that a deletion uses first, or a jump between the two would go unnoticed.
         """
@@ -86,8 +87,8 @@ class DeletionPause:
         return max(0.0, self._ends_at - now)
 
     def lasted_s(self) -> float:
-        """Returns the uptime since the clock last jumped forward, at most the time for which such a
-        jump pauses deletion.
+        """Returns how many seconds have elapsed of the pause in deleting data that follows a
+        forward jump of the clock; the pause's full length if none is in effect.
         """
         return max(0.0, self._pause_s - self.left_s())
 

@@ -126,7 +126,9 @@ def exhausted_resource(error: BaseException) -> Cause | None:
 
 
 def read_failure(data_dir: Path) -> Failure | None:
-    """Returns the recorded failure; None if there is none, or the file cannot be used."""
+    """Returns the core's last fatal error from `last-failure.json`; None if that file is missing or
+    unreadable.
+    """
     try:
         stored = decode_checked((data_dir / FILE_NAME).read_bytes())
         return Failure(**{one.name: stored[one.name] for one in dataclasses.fields(Failure)})
@@ -151,7 +153,9 @@ class FailureRecord:
         self.current = found if found and found.cluster_id == cluster_id() else None
 
     def record(self, error: BaseException) -> None:
-        """Records a fatal error. Any thread may call it; only the first call counts."""
+        """Writes the core's fatal error to `last-failure.json`. Any thread may call it; only the
+        first call counts.
+        """
         with self._lock:  # a second thread must not end the process during the write
             if self._has_failed:
                 return

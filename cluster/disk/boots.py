@@ -68,7 +68,9 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
 
 
 def last_boot(data_dir: Path, replica_id: str) -> Boot | None:
-    """Returns the last start of this disk, if it had one. Raises as `begin_boot`."""
+    """Returns the record of the node's last startup on this disk, or None. Raises as
+    `begin_boot`.
+    """
     path = data_dir / _FILE_NAME
     try:
         raw = path.read_bytes()

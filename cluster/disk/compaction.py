@@ -125,8 +125,8 @@ class Compactor:
             await self._cut(group, extent, archive_pin, index)
 
     async def settled_index(self, group: int) -> int:
-        """Returns a log index such that no restart, snapshot or backup needs the state from before
-        it.
+        """Returns the oldest log index whose state a restart, an outgoing snapshot or the backup
+        may still need.
         """
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         archived = self._archive_pin(group, extent) if self._archive_pin else None
@@ -137,7 +137,8 @@ class Compactor:
         return min(pin for pin in pins if pin is not None)
 
     async def wipe_before(self, group: int, index: int) -> None:
-        """Erases the dropped entries before an index, and the small packs in them, from the disk.
+        """Physically erases a group's already compacted log entries before `index`, and the packs
+        embedded in them, from the journal files.
 
         It also cuts the logs that still use the same journal files. If a pin prevents that, a later
         call finishes the work.

@@ -27,7 +27,8 @@ _SPARE_INTERVAL_S = 5.0
 
 
 class DiskWatch:
-    """Reports free disk space, and reallocates the emergency space after it was released.
+    """Reports free disk space, and recreates the file that reserves space for emergencies after a
+    full disk has used it up.
 
     Runs in the core's event loop.
     """
@@ -48,13 +49,15 @@ class DiskWatch:
         self._spare_renewed_at = float("-inf")
 
     async def run(self) -> None:
-        """Checks the disk at each interval, for ever."""
+        """Checks the free disk space periodically, forever."""
         while True:
             await self.check()
             await next_tick(_POLL_INTERVAL_S)
 
     async def check(self) -> None:
-        """Publishes the free disk space, and reallocates the emergency space if it is missing."""
+        """Updates the metrics of free disk space, and recreates the file that reserves space for
+        emergencies if it is missing.
+        """
         low, full = self._space.low(), self._space.full()
         free_inodes = self._space.free_inodes()
         self._metrics.disk_free_bytes.set(self._space.free_bytes())

@@ -61,7 +61,9 @@ class ExportedRepository:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Export:
-    """The result of exporting a node's repositories. `faults` concern the disk as a whole."""
+    """The result of exporting a stopped node's data as bare Git repositories. `faults` lists the
+    errors that belong to no single repository.
+    """
 
     repositories: list[ExportedRepository]
     faults: list[str]
@@ -76,8 +78,8 @@ def export_node(
     on_progress: Callable[[int, int], None] = lambda done, total: None,
     load: Load = lambda file, targets: "no store was given",
 ) -> Export:
-    """Exports a stopped node's repositories to `target`, durably. `below` is a normalized path that
-    selects them; empty: all.
+    """Durably exports a stopped node's repositories to `target` as bare Git repositories: those
+    under the normalized path `below`, or all if it is empty.
 
     Raises Rejected before it writes anything, and FatalError, sqlite3.Error or OSError later.
     """

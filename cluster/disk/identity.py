@@ -50,7 +50,7 @@ class NodeIdentity:
 
     @classmethod
     def new(cls, node: str) -> NodeIdentity:
-        """Returns a new replica that belongs to no cluster; the caller saves it."""
+        """Creates an identity with a random replica id and no cluster yet; the caller saves it."""
         return cls(node, f"{node}@{secrets.token_hex(4)}", _NOT_STARTED)
 
     @classmethod
@@ -142,7 +142,9 @@ class NodeIdentity:
 
 
 def stored_node_name(data_dir: Path) -> str:
-    """Returns the name in `node.json`; empty if that cannot be read, which `open` reports."""
+    """Returns the node name stored in `node.json`; empty if the file is unreadable.
+    `NodeIdentity.open` reports that error.
+    """
     try:
         return str(decode_checked((data_dir / "node.json").read_bytes())["node"])
     except OSError, ValueError, KeyError, TypeError:

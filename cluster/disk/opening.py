@@ -59,7 +59,9 @@ class NodeDisk:
     space: DiskReserve
 
     def starts(self, founding: log_pb2.Configuration) -> dict[int, GroupStart]:
-        """Returns the point from which the Raft engine starts each group."""
+        """Returns, for each Raft group, the applied log position and the voters and learners with
+        which it starts up.
+        """
         return {group: _start(store, founding) for group, store in self.stores.items()}
 
 

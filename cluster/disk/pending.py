@@ -42,7 +42,7 @@ class PendingChange:
 
 
 def describe(entry: Entry, path_of: PathOf) -> list[PendingChange]:
-    """Describes each command in a log entry, because each has its own client."""
+    """Describes each command in a log entry separately, for the operator of a stopped node."""
     blank = PendingChange(entry.index, entry.term, entry.time_ms, "", group=entry.group)
     if entry.kind == "noop":
         return []
@@ -57,7 +57,9 @@ def describe(entry: Entry, path_of: PathOf) -> list[PendingChange]:
 
 
 def revocations_first(changes: Iterable[PendingChange]) -> list[PendingChange]:
-    """Sorts changes by group and index, after those that may revoke access."""
+    """Sorts pending changes: first those that may revoke access, then the others, each by group and
+    log index.
+    """
     return sorted(changes, key=lambda one: (not one.may_revoke, one.group, one.index))
 
 

@@ -85,7 +85,8 @@ class StoppedDisk:
             self._lacks_entries("the journal cannot be read", error)
 
     def state(self, group: int) -> sqlite3.Connection | None:
-        """Returns a copy of the group's state after its last entry; None if there is none.
+        """Opens a scratch copy of a group's state database with its remaining log entries applied;
+        None if the disk has no state for the group.
 
         Raises FatalError, sqlite3.Error, OSError.
         """
@@ -129,7 +130,8 @@ class StoppedDisk:
         return True
 
     def inline_pack(self, digest: bytes) -> tuple[bytes, bytes] | None:
-        """Returns a pack and its index from the journal.
+        """Returns the bytes of a pack that is embedded in a log entry, and of its pack index; None
+        if the journal has no such pack.
 
         After a power cut, their files may be torn.
         """

@@ -69,8 +69,8 @@ class ClusterRecord(Protocol):
 async def refill_record_forever(
     record: ClusterRecord, member: NodeIdentity, interval_s: float = _KEEP_INTERVAL_S
 ) -> None:
-    """Writes this cluster's id and founding replicas to their external record, such as a ConfigMap,
-    whenever that is empty, forever.
+    """Periodically checks the record of the cluster's founding that is kept outside the nodes'
+    disks, such as a ConfigMap, and rewrites it if it is empty.
 
     The cluster may have been restored, or be older than the record.
     """

@@ -69,7 +69,9 @@ class TlsFiles:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Locks the certificate files. Raises ConfigError if another process holds the lock."""
+        """Holds an exclusive lock on the node's certificate and key files during the `with` block.
+        Raises ConfigError if another process holds the lock.
+        """
         for path in (self.ca, self.certificate, self.key, self.ca_key):
             if path is not None:
                 path.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -125,8 +127,8 @@ def enrol_founder(files: TlsFiles, now: datetime.datetime) -> None:
 
 
 def founders_authority(files: TlsFiles, now: datetime.datetime) -> CertifiedKey:
-    """Returns the existing CA, provided by the operator or left by an interrupted start, or else
-    creates one.
+    """Returns the CA for founding a cluster: an existing one, from the operator or an interrupted
+    start, or else a new one.
 
     Raises:
         ConfigError: files of a CA are there already and unusable.
@@ -200,8 +202,8 @@ def _issue(files: TlsFiles, authority: CertifiedKey, now: datetime.datetime) -> 
 
 
 def renewal_is_due(files: TlsFiles, now: datetime.datetime) -> bool:
-    """Returns whether the certificate is in the last third of its lifetime or invalid, and this
-    node can sign a better one.
+    """Returns whether to renew this node's certificate: it is invalid or in the last third of its
+    lifetime, and the node has a CA key that can improve on it.
 
     Raises ConfigError.
     """

@@ -360,7 +360,7 @@ class Formation:
                 )
 
     def configured_peers(self) -> list[PeerAddress]:
-        """Returns the addresses of the other members from this node's configuration."""
+        """Returns the addresses of the other nodes that this node's configuration file lists."""
         plan = self._plan
         if plan.peers:
             own = self.identity.node

@@ -26,14 +26,16 @@ class EntryStamp(NamedTuple):
     is_exact: bool = True  # otherwise the time is the log time there, which may be later
 
     def contradicts(self, other: EntryStamp) -> bool:
-        """Returns whether the two are certainly different entries, by their terms or timestamps."""
+        """Returns whether `self` and `other` certainly identify different log entries, because
+        their terms or timestamps differ.
+        """
         if None not in (self.term, other.term) and self.term != other.term:
             return True
         return self.is_exact and other.is_exact and self.time_ms != other.time_ms
 
     def confirms(self, other: EntryStamp) -> bool:
-        """Returns whether the two are known to be the same entry: equal timestamps, and no
-        contradiction.
+        """Returns whether `self` and `other` identify the same log entry: their timestamps are
+        known and equal, and their terms do not differ.
         """
         are_dated = self.time_ms > 0 or (self.is_exact and other.is_exact)
         return are_dated and self.time_ms == other.time_ms and not self.contradicts(other)

@@ -40,7 +40,7 @@ class MemberAnswer:
     asked_at: float  # by the monotonic clock; the status is no older
 
     def is_fresh(self, now: float) -> bool:
-        """Returns whether the status is recent enough for a decision.
+        """Returns whether this status of a member is recent enough to base decisions on.
 
         A failing call takes longer.
         """
@@ -97,7 +97,9 @@ class MemberWatch:
         return {node for node, misses in self._misses.items() if misses >= _MISSES_MIN}
 
     def note_connected(self, node: str) -> None:
-        """Resets a member's count of failed polls when Raft connects to it, as at its start."""
+        """Resets a member's count of failed status polls when its Raft connection comes up, for
+        example after it has started.
+        """
         del self._misses[node]
 
     def fresh_conditions(self) -> dict[str, core_pb2.CoreCondition]:

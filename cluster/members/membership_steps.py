@@ -71,8 +71,8 @@ def expects(configuration: log_pb2.Configuration, node: str) -> bool:
 
 
 def is_done(change: ChangeRow, configuration: log_pb2.Configuration) -> bool:
-    """Returns whether a group with this committed configuration has nothing left to do for the
-    change.
+    """Returns whether a group's committed Raft configuration already reflects the requested
+    membership change.
     """
     replica = replica_of(configuration, change.replica_id)
     if change.cancelling or change.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:

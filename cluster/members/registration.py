@@ -36,7 +36,9 @@ class NodeDetails(Protocol):
 
 
 async def wait_until_formed(forming: Coroutine[Any, Any, object], stopping: asyncio.Event) -> bool:
-    """Waits until this node belongs to a cluster; False when it is told to stop before."""
+    """Runs `forming`, which founds or joins a cluster; returns False if `stopping` is set before it
+    finishes.
+    """
     task = asyncio.create_task(forming)
     stopped = asyncio.create_task(stopping.wait())
     await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -52,7 +54,9 @@ async def wait_until_formed(forming: Coroutine[Any, Any, object], stopping: asyn
 def level_wait_at_startup(
     identity: NodeIdentity, boot: peer_pb2.BootRecord, *, holds: bool
 ) -> Wait:
-    """Returns why, if at all, a starting node keeps the cluster's feature level from rising."""
+    """Returns whether a starting node asks the cluster to postpone raising its feature level: not
+    at all, because it has just started, or because it is configured to (`holds`).
+    """
     founders = identity.founding.replicas if identity.founding else ()
     is_founder = any(one.replica_id == identity.replica_id for one in founders)
     if is_founder and not any(group.term for group in boot.groups):

@@ -88,8 +88,8 @@ class Copies:
         return self.status().leader in replicas and self.is_majority(replicas)
 
     def may_succeed(self) -> bool:
-        """Returns whether the running transfers can still reach a majority or, once a majority has
-        the file, the leader too.
+        """Returns whether the running transfers can still bring the file to a majority of the
+        voters or, if a majority already has it, to the leader too.
         """
         coming = self.expected_holders(lambda progress: progress.is_alive or progress.is_narrow)
         if self.status().leader is None and any(
@@ -141,7 +141,9 @@ class Copies:
         )
 
     def causes(self) -> str:
-        """Returns why each replica lacks the file."""
+        """Returns a message that says, for each replica that lacks the pack or LFS file, why its
+        transfer has not succeeded.
+        """
         causes = dict.fromkeys(self.running, "no answer in time") | self.failures
         return "; ".join(
             f"{one.partition('@')[0]}: {brief_cause(str(causes[one]))}"
@@ -159,8 +161,8 @@ class Copies:
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
     def update(self) -> None:
-        """Collects finished transfers, and of several slow ones keeps only one; the other replicas
-        then pull the file from its receiver.
+        """Collects the results of finished transfers of the file; if several are slow, keeps only
+        one, and lets the other replicas fetch the file from that one's recipient.
         """
         replicas = {r.replica_id: r for r in self.status().configuration.replicas}
         for replica, (task, progress) in list(self.running.items()):

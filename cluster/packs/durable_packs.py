@@ -85,8 +85,8 @@ class DurablePacks:
                 self._coming[group, digest] = None
 
     def is_expected(self, group: int, digest: bytes) -> bool:
-        """Returns whether the pack is in an appended entry that is not applied yet; also true if
-        that entry was overwritten.
+        """Returns whether the pack is embedded in a log entry that was appended but not yet
+        applied, even if that entry was overwritten since.
         """
         return (group, digest) in self._coming
 
@@ -106,8 +106,8 @@ class DurablePacks:
 
     @classmethod
     def scan(cls, layouts: Mapping[int, GroupLayout]) -> DurablePacks:
-        """Builds the table at startup, from the LFS files and the packs that are not in a
-        repository's folder.
+        """Builds the in-memory table of durably stored files at startup, by listing the LFS files
+        and the packs outside the repositories' folders.
 
         Blocks.
 

@@ -49,7 +49,9 @@ class FileThreads:
         await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
 
     async def read[T](self, function: Callable[..., T], *arguments: Any) -> T:
-        """Runs a read in a thread. An error is not fatal, since another node has the pack too."""
+        """Calls `function`, which reads pack files, in a worker thread. An error is not fatal,
+        since another node has the pack too.
+        """
         try:
             return await self._run(function, *arguments)
         except OSError as error:
@@ -58,8 +60,10 @@ class FileThreads:
             raise kind(f"the pack cannot be read here: {error}") from error
 
     async def write[T](self, function: Callable[..., T], *arguments: Any) -> T:
-        """Runs a write in a thread. Raises StorageFull for a full disk and Unavailable without file
-        descriptors; any other OSError ends the process (`on_fatal`)."""
+        """Calls `function`, which writes pack files, in a worker thread. Raises StorageFull for a
+        full disk and Unavailable without file descriptors; any other OSError ends the process
+        (`on_fatal`).
+        """
         try:
             return await self._run(self._timed, function, *arguments)
         except OSError as error:

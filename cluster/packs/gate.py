@@ -89,7 +89,9 @@ def read_scope(command: log_pb2.Command) -> str:
 
 
 def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"") -> PackNeed:
-    """Describes an LFS file as a `PackNeed`: a pack without an index."""
+    """Represents an LFS file as a `PackNeed`, the description of a file that a replica must have
+    before it appends a log entry.
+    """
     return PackNeed(repository_id, lfs_name(file.oid), b"", file.size, 0, request_id)
 
 
@@ -116,7 +118,9 @@ def pack_header(group: int, need: PackNeed | PackLocation) -> peer_pb2.PackHeade
 class PackFetcher(Protocol):
     """Fetches a pack from the first of the given nodes that has it; see `PackReceiver`."""
 
-    async def fetch(self, peers: Sequence[PeerAddress], header: peer_pb2.PackHeader) -> None: ...
+    async def fetch(self, peers: Sequence[PeerAddress], header: peer_pb2.PackHeader) -> None:
+        """Downloads a pack into quarantine from the first of `peers` that has it."""
+        ...
 
 
 class StagedPackGate:

@@ -80,7 +80,8 @@ class PackWriter:
             self._write(chunks)
 
     def finish(self, chunks: Iterable[bytes] = ()) -> None:
-        """Writes the rest, checks sizes and digests, and returns once both files are durable.
+        """Writes the last chunks, verifies sizes and digests, and returns once the pack and its
+        index are durable.
 
         Raises InvalidArgument (too short, too long), CorruptPack (other bytes), OSError.
         """
@@ -101,7 +102,9 @@ class PackWriter:
             self._close()
 
     def restart(self) -> None:
-        """Forgets what was written; the next byte is the first again."""
+        """Truncates the partly written pack and index files, so that the transfer can
+        start over.
+        """
         with self._lock:
             for file in self._files:
                 file.truncate()
@@ -358,8 +361,9 @@ def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> i
 
 
 def sweep_temporary(layout: GroupLayout) -> int:
-    """Removes half-received packs and unused spare files from quarantine when a node starts.
-    Returns the number of files removed."""
+    """Removes partly received packs and unused, pre-created empty files from quarantine when a node
+    starts. Returns the number of files removed.
+    """
     removed = 0
     if layout.quarantine.is_dir():
         for kind in ("stage", "spare"):

@@ -18,7 +18,9 @@ class ScanPace:
         self._used_s = -_SCAN_FREE_S
 
     async def run[T](self, step: Callable[..., T], *arguments: object) -> T:
-        """Runs a step in a thread, and counts its CPU time."""
+        """Runs one step of a background scan in a thread, and records its CPU time for
+        throttling.
+        """
 
         def timed() -> T:
             began_s = time.thread_time()
@@ -29,7 +31,9 @@ class ScanPace:
         return await asyncio.to_thread(timed)
 
     async def rest(self) -> None:
-        """Sleeps in proportion to the CPU time that the steps have used since the last call."""
+        """Throttles a background scan, by sleeping in proportion to the CPU time that it has used
+        since the last call.
+        """
         if self._used_s > 0:
             await asyncio.sleep(self._used_s / _SCAN_SHARE)
             self._used_s = 0.0

@@ -340,8 +340,8 @@ class PackReceiver:
             raise NotFound(f"{describe_stored_file(header.digest)} was lost here")
 
     def fetched_at(self, group: int) -> float:
-        """Returns when this node last received bytes of a file that it was waiting for
-        (`time.monotonic`).
+        """Returns the monotonic time at which this node last received bytes of a pack or LFS file
+        that it was waiting for.
         """
         return self._fetched_at.get(group, -math.inf)
 

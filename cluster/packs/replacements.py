@@ -94,7 +94,8 @@ class ColdPacks(Protocol):
     def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> contextlib.AbstractAsyncContextManager[bool]:
-        """Keeps packs from being evicted during the block, and yields whether all are on this disk.
+        """Returns a context manager that protects a repository's packs from eviction to the tier,
+        and yields whether all of them are on this disk.
 
         `is_whole` includes the repository's other packs, and `may_load` loads evicted ones. Raises
         Unavailable.
@@ -169,8 +170,8 @@ class ReplacementChecks:
         return key in self._passed or (group, key[1], ()) in self._passed
 
     async def wait_until_outdated(self, group: int, body: Replacement) -> None:
-        """Waits until the repository has changed since a prune was computed, so that apply will
-        reject the prune.
+        """Waits until the repository has changed since the prune in `body` was computed, which
+        means that the prune will be rejected when it is applied.
 
         For a merge it never returns, because that verdict does not depend on the state.
         """

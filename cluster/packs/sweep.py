@@ -182,7 +182,9 @@ class Sweeper:
             await asyncio.sleep(schedule.poll_s)
 
     async def run_after_purges(self, is_disk_low: Callable[[], bool]) -> None:
-        """Sweeps soon after each purge while the disk is low, because pushes wait for that."""
+        """Deletes unused files soon after each purge of a repository while disk space is low,
+        because pushes are waiting for the space.
+        """
         seen = dict.fromkeys(self._layouts, (0, 0))
         swept = seen.copy()
         while True:
@@ -361,8 +363,8 @@ class Sweeper:
     async def sweep_merged(
         self, group: int, index_max: int, read_counters: Mapping[str, int]
     ) -> tuple[int, bool]:
-        """Deletes the packs that merges up to entry `index_max` replaced, ignoring their retention,
-        and compacts the log past those merges.
+        """Deletes the packs that consolidations up to log index `index_max` have replaced, without
+        waiting for their retention, and compacts the log past those consolidations.
 
         `read_counters` has the oldest revision in use, by repository.
 

@@ -68,7 +68,7 @@ def node_of_names(dns_names: Iterable[str]) -> str | None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CertifiedKey:
-    """A new certificate and its private key, PEM."""
+    """A certificate and its private key, both as PEM."""
 
     certificate_pem: bytes
     key_pem: bytes = dataclasses.field(repr=False)
@@ -127,7 +127,7 @@ def make_authority(now: datetime.datetime) -> CertifiedKey:
 def authority_of_key(
     key: ec.EllipticCurvePrivateKey, now: datetime.datetime, *, is_marked: bool = False
 ) -> CertifiedKey:
-    """Creates the self-signed cluster CA for this key; `is_marked` adds a comment
+    """Creates the cluster's self-signed CA certificate for this key. `is_marked` adds a comment
     (SSH_DEFAULTS_MARK) that selects the cluster's SSH host keys and default algorithms.
 
     Its name follows from the key.
@@ -471,8 +471,9 @@ def read_certificates(
 def checked_key(
     certificate: x509.Certificate, key_file: Path, certificate_name: str, section: str
 ) -> bytes:
-    """Reads a key file as PEM. Raises ConfigError unless the file is private and the key matches
-    the certificate."""
+    """Reads and validates the private key of `certificate`, and returns it as PEM. Raises
+    ConfigError unless the file is private and the key matches the certificate.
+    """
     what = f"{section}.key_file {str(key_file)!r}"
     pem = read_private(key_file, "key_file", section)
     try:

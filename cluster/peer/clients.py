@@ -119,7 +119,8 @@ def server_options(keepalive: Keepalive) -> Options:
 def reloading_server_credentials(
     current: Callable[[], tuple[bytes | None, bytes, bytes]],
 ) -> grpc.ServerCredentials:
-    """Returns credentials that ask `current` for the clients' CAs, the key and the certificate.
+    """Returns gRPC server credentials that pick up renewed TLS files, by calling `current` for the
+    clients' CAs, the key and the certificate.
 
     gRPC calls it from any thread, at each handshake. With CAs, every client needs a certificate.
     """
@@ -279,7 +280,7 @@ class PeerClients:
     async def identify(
         self, peer: PeerAddress, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse:
-        """Asks the peer who it is. Raises `grpc.aio.AioRpcError`."""
+        """Asks a peer for its node name, replica id and cluster. Raises `grpc.aio.AioRpcError`."""
         call: Any = self.stub(peer).Identify(request, timeout=timeout_s)
         try:
             response: peer_pb2.IdentifyResponse = await call

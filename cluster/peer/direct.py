@@ -46,7 +46,9 @@ class ExpectedConnection:
         self.arrived: asyncio.Future[ssl.SSLSocket] = asyncio.get_running_loop().create_future()
 
     def abandon(self) -> None:
-        """Stops waiting for the connection, or closes it if it has arrived."""
+        """Stops waiting for a peer's direct TLS connection, or closes it if it has
+        already arrived.
+        """
         self.arrived.cancel()
         if not self.arrived.cancelled():
             self.arrived.result().close()
@@ -100,7 +102,8 @@ class DirectConnections:
 
     @contextlib.contextmanager
     def expect(self, node: str) -> Iterator[ExpectedConnection]:
-        """Accepts one connection from `node`, with a fresh token, during the `with` block.
+        """Issues a one-time token with which `node` may open a direct TLS connection to this node
+        during the `with` block.
 
         The code that takes the socket closes it.
         """
@@ -182,7 +185,9 @@ class DirectConnections:
     async def dial(
         self, node: str, ips: Sequence[str], port: int, token: bytes, timeout_s: float | None = None
     ) -> ssl.SSLSocket:
-        """Opens a TLS connection to `node` and sends the token. Raises OSError or TimeoutError."""
+        """Opens a TLS connection for Raft messages to `node`, and sends the one-time `token` that
+        `node` has issued for it. Raises OSError or TimeoutError.
+        """
         timeout_s = timeout_s or self._timeout_s
         with contextlib.ExitStack() as undo:
             async with asyncio.timeout(timeout_s):

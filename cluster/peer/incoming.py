@@ -79,8 +79,8 @@ class IncomingRaftStream:
     # ---- event loop
 
     async def read(self, context: Context) -> str:
-        """Delivers frames until the stream ends, `cancel` is called, or a problem stops delivery.
-        Returns that problem, or "".
+        """Passes the peer's messages to the Raft thread until the stream ends, `cancel` is called,
+        or a problem stops delivery. Returns that problem, or "".
 
         Raises DecodeError for data that is not a frame.
         """
@@ -109,7 +109,9 @@ class IncomingRaftStream:
             self._inbox.serve(self._direct)
 
     def end(self) -> None:
-        """Stops delivery: no frame is delivered after this returns."""
+        """Stops passing the peer's messages to the Raft thread; none is delivered after this
+        returns.
+        """
         with self._lock:
             self._over = True
         if self._direct is not None:

@@ -187,7 +187,9 @@ class PeerServer:
     def serving_copies(
         self, fetches: FetchHandler, snapshots: SnapshotHandler, roster: Roster
     ) -> Iterator[None]:
-        """Serves only packs and snapshots during the block, before this node can start Raft."""
+        """Lets peers download packs and snapshots during the `with` block, although this node
+        cannot start Raft yet.
+        """
         self._service.roster = roster
         self._service.fetches = fetches
         self._service.snapshots = snapshots

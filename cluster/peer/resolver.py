@@ -90,7 +90,7 @@ class Resolver:
         return self._names[host].failure if host in self._names else ""
 
     def is_stalled(self, hosts: Iterable[str]) -> bool:
-        """Returns whether the lookups of all these hosts hang or time out.
+        """Returns whether the DNS lookups of all these hosts hang or time out.
 
         IP addresses do not count.
         """

@@ -44,7 +44,9 @@ class LinkStability:
         )
 
     def note_boot(self, boot_nonce: bytes) -> None:
-        """Forgets the breaks if the peer has restarted, which is not the link's fault."""
+        """Resets the count of broken connections if `boot_nonce` shows that the peer has restarted,
+        because the network was not at fault then.
+        """
         if boot_nonce != self._boot_nonce:
             self._reset(boot_nonce)
 
@@ -66,7 +68,9 @@ class LinkStability:
     def log(
         self, logger: logging.Logger, message: str, level: int = logging.INFO, **values: object
     ) -> None:
-        """Logs a line at a bounded rate. The next one that is logged counts the suppressed ones."""
+        """Logs a message about the connection to the peer, with a rate limit for each message. The
+        next one that is logged counts the suppressed ones.
+        """
         key = level, message
         if len(self._lines[key]) >= _LINES_MAX:
             self._suppressed[key] += 1

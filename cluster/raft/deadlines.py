@@ -37,11 +37,15 @@ class Wait[T]:
         return self.future.done()
 
     def expire(self) -> None:
-        """Completes the request when its deadline passes, with the outcome known by then."""
+        """Completes a pending request to the Raft thread as timed out, with the outcome known by
+        then.
+        """
         self._fail(self.late)
 
     def stop(self) -> None:
-        """Completes the request at shutdown, with the outcome known by then."""
+        """Completes a pending request to the Raft thread at shutdown, with the outcome known by
+        then.
+        """
         self._fail("the node is stopping")
 
     def _fail(self, why: str) -> None:

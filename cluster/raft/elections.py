@@ -65,8 +65,8 @@ class Elections:
     # ---- what a tick does
 
     def note_accepted_by_peer(self) -> None:
-        """Records that a peer has accepted a connection, after checking that this replica's disk
-        was not rolled back.
+        """Allows this replica to campaign, because a peer has accepted its connection and so found
+        no sign that its disk was rolled back.
         """
         self._met_a_peer = True
 
@@ -213,7 +213,8 @@ class Elections:
         self._election_deadline = engine.now + engine.election_timeout_s()
 
     def note_stall(self, ended_at: float) -> None:
-        """Gives the leader time to send a heartbeat after this replica's own thread stalled.
+        """Extends the election timeout after this node's own Raft thread has stalled, so that the
+        leader has time to send a heartbeat.
 
         Disks that share a device stall together. Only once for each silence, so that a replica
         whose every sync is slow still campaigns.
@@ -306,7 +307,9 @@ class Elections:
             engine.hooks.become_leader()
 
     def on_timeout_now(self, node: Node, message: TimeoutNow) -> None:
-        """Campaigns at once, because the leader transfers its leadership (dissertation, 3.10)."""
+        """Starts an election immediately, because the leader is transferring its leadership to this
+        replica (dissertation, 3.10).
+        """
         if (
             message["term"] == self._engine.current_term
             and node == self._engine.leader

@@ -186,7 +186,7 @@ class GroupLog:
         return self._journal.exceeds(self._group, start, bytes_max)
 
     def pins_old_segments(self, bytes_max: int) -> bool:
-        """Returns whether this log keeps old journal segments from being deleted, and should be
+        """Returns whether this log keeps old journal files from being deleted, and should be
         compacted to `bytes_max`.
         """
         return self._first_to_keep(bytes_max) > self.first_index
@@ -207,7 +207,7 @@ class GroupLog:
         return self._journal.wipe(self._group, index)
 
     def free_segment(self) -> bool:
-        """Removes the journal's oldest segment if no group needs it; False when it has to stay."""
+        """Deletes the oldest journal file if no group needs it; returns whether it did."""
         return self._journal.free_segment()
 
     # The methods that pysyncobj calls.

@@ -244,7 +244,7 @@ class RaftHost:
         self._inbox.serve(connection)
 
     def release(self, connection: Connection) -> None:
-        """Unregisters and closes a connection that was passed to `serve`. Thread-safe."""
+        """Removes a socket from the Raft thread's poller, and closes it. Thread-safe."""
         self._inbox.release(connection)
 
     def peer_connected(self, replica_id: str) -> None:
@@ -306,7 +306,8 @@ class RaftHost:
     def change_configuration(
         self, group: int, configuration: log_pb2.Configuration, timeout_s: float
     ) -> Future[Proposal]:
-        """Proposes `configuration`, on the leader only ("not-leader" elsewhere). Thread-safe.
+        """Proposes a new set of voters and learners for a Raft group; fails with "not-leader"
+        unless this node leads it. Thread-safe.
 
         "denied" unless it differs from the one in force in exactly one replica, no other change
         is under way, the leader keeps its vote, a new replica comes as a learner, and one that gets
@@ -342,8 +343,8 @@ class RaftHost:
         return attempt.future
 
     def read_index(self, group: int, timeout_s: float) -> Future[int]:
-        """Resolves once this replica's state holds everything acknowledged before this call.
-        Thread-safe.
+        """Starts a linearizable read: the future resolves once this replica has applied every write
+        that was acknowledged before this call. Thread-safe.
 
         The future raises Unavailable when no leader could be confirmed in time, this replica is
         too far behind, or the host stops. It waits through elections until then.
@@ -416,7 +417,9 @@ class RaftHost:
         self._inbox.post(run)
 
     def packs_arrived(self, group: int) -> None:
-        """Notifies the group that packs which it waited for have arrived. Thread-safe."""
+        """Notifies a Raft group that missing packs have been downloaded, so that it can append the
+        log entry that needs them. Thread-safe.
+        """
 
         def run() -> None:
             self._touched.add(group)
@@ -462,7 +465,9 @@ class RaftHost:
     # ---- status
 
     def status(self, group: int) -> GroupStatus:
-        """Returns the group's status. Indexes may lag by 20 ms, leadership not. Thread-safe."""
+        """Returns this replica's latest view of a Raft group: its role, the leader and the indexes.
+        Indexes may lag by 20 ms, leadership not. Thread-safe.
+        """
         return self._status.get(group)
 
 
@@ -490,7 +495,9 @@ class Inbox:
         self._ended = False
 
     def open(self) -> None:
-        """Prepares the inbox for a thread that is about to start."""
+        """Creates the poller on which the Raft thread waits for queued work; call it before that
+        thread starts.
+        """
         self._poller = Poller()
 
     def post(
@@ -510,17 +517,21 @@ class Inbox:
         self.post(lambda: self._served().add(connection), waiter=connection)
 
     def release(self, connection: Connection) -> None:
-        """Unregisters and closes a connection that was passed to `serve`."""
+        """Removes a socket from the Raft thread's poller, and closes it."""
         self.post(lambda: self._served().remove(connection), waiter=connection)
 
     def take(self) -> None:
-        """Runs the work that is queued now. Later work waits, so that this ends under any load."""
+        """Runs the actions that are currently queued for the Raft thread. Later work waits, so that
+        this ends under any load.
+        """
         for _ in range(len(self.work)):
             action, arguments, _ = self.work.popleft()
             action(*arguments)
 
     def wait(self, timeout_s: float) -> bool:
-        """Waits for work and serves ready connections. Returns False if the thread must end."""
+        """Blocks the Raft thread until work is queued or the timeout passes, and handles the
+        sockets that are ready. Returns False if the thread must end.
+        """
         with self._lock:
             if self._stopping:
                 return False
@@ -564,7 +575,9 @@ class Inbox:
 
 
 class StatusBoard:
-    """The latest status of each group. The Raft thread writes it, and any thread may read it."""
+    """Caches the latest status (role, leader and indexes) of each Raft group. The Raft thread
+    writes it, and any thread may read it.
+    """
 
     def __init__(self, groups: Mapping[int, RaftGroup], now: float) -> None:
         self._groups = groups
@@ -575,7 +588,9 @@ class StatusBoard:
         self._stale: set[int] = set()
 
     def get(self, group: int) -> GroupStatus:
-        """Returns the group's status. Thread-safe, because a status is replaced, never changed."""
+        """Returns the cached status of a Raft group. Thread-safe, because a status is replaced,
+        never changed.
+        """
         return self._published[group]
 
     def publish(self, changed: Iterable[int], now: float) -> None:
@@ -600,5 +615,7 @@ class StatusBoard:
             self._at[number] = now
 
     def wake_at(self) -> list[float]:
-        """Returns when each outdated status is due to be rebuilt."""
+        """Returns the times at which the outdated cached statuses of Raft groups must
+        be rebuilt.
+        """
         return [self._at[number] + _STATUS_INTERVAL_S for number in self._stale]

@@ -156,7 +156,8 @@ class ApplySink(Protocol):
     """The queue to the apply thread, which applies committed entries to the state machine."""
 
     def submit(self, group: int, entries: Sequence[Entry]) -> None:
-        """Queues entries in order. Called on the Raft thread; never blocks.
+        """Queues committed log entries for the apply thread, in order. Called on the Raft thread;
+        never blocks.
 
         The entries are committed and durable in the local journal. Once they are applied the sink
         calls `RaftHost.applied(group, up_to_index, results)`.
@@ -178,7 +179,9 @@ class PackGate(Protocol):
         """
 
     def lost(self, group: int, needs: Sequence[PackNeed]) -> bool:
-        """Returns whether all these packs were requested, and no reachable node had them."""
+        """Returns whether all these packs are unobtainable: fetching them was tried, and no
+        reachable node had them.
+        """
 
     def want(self, group: int, needs: Sequence[PackNeed], from_replica: str) -> None:
         """Starts fetching the missing packs, and calls `RaftHost.packs_arrived(group)` afterwards.
@@ -230,7 +233,9 @@ class SnapshotClient(Protocol):
     def offered(
         self, group: int, index_min: int, configuration: log_pb2.Configuration, leader: str
     ) -> None:
-        """Notes that `leader` has a snapshot at `index_min` or later. Frequent; never blocks."""
+        """Requests the download of a snapshot at `index_min` or later, which `leader` has offered.
+        Frequent; never blocks.
+        """
 
 
 class RaftTransport(Protocol):
@@ -327,8 +332,8 @@ class RaftConfig(BaseModel):
 
     @property
     def catch_up_bytes(self) -> int:
-        """The most bytes of log to retain for a lagging replica: `catch_up_bytes_max`, or a default
-        that is 0 if the log has explicit limits.
+        """The most bytes of log to retain for a lagging replica: `catch_up_bytes_max` if set, else
+        3 GiB, or 0 if a compaction threshold is set explicitly.
         """
         if self.catch_up_bytes_max is not None:
             return self.catch_up_bytes_max

@@ -157,7 +157,9 @@ class Journal:
         return journal
 
     def close(self) -> None:
-        """Syncs and closes. May be called again; after an I/O error it only releases things."""
+        """Syncs the journal to disk, and closes its files. May be called again; after an I/O error
+        it only releases things.
+        """
         try:
             if self._end is None:
                 self.sync()
@@ -178,7 +180,7 @@ class Journal:
 
     @property
     def is_open(self) -> bool:
-        """Whether the journal is usable: it is not closed, and no error has ended it."""
+        """Whether the journal is usable: it is not closed, and has had no fatal error."""
         return self._end is None
 
     def groups(self) -> list[int]:
@@ -275,7 +277,8 @@ class Journal:
             self.sync()
 
     def truncate_from(self, group: int, index: int) -> None:
-        """Removes the entries from `index` on; all of them when it is at or below the first.
+        """Removes a group's log entries from `index` on, or all of them if `index` is at or below
+        the first.
 
         Recorded before anything that is appended later, so that no crash keeps the later one only;
         durable with the next `sync`, before which nothing that depends on it may be acknowledged.
@@ -308,7 +311,7 @@ class Journal:
         self.free_segment()
 
     def restart_at(self, group: int, index: int, term: int, data: bytes) -> None:
-        """Removes all entries of `group` and restarts its log with one; durable on return.
+        """Replaces all log entries of `group` with the single given entry; durable on return.
 
         A crash leaves the old log, an empty log, or the new log. The caller must keep its own
         record, so that it can retry the call.
@@ -326,7 +329,7 @@ class Journal:
         self.free_segment()
 
     def record_bytes(self, group: int) -> int:
-        """Returns the size of the group's records in the segments."""
+        """Returns the total size of a group's log entries in the journal files."""
         return self._logs.get(group, _EMPTY).record_bytes
 
     def first_within(self, group: int, bytes_max: int) -> int:
@@ -338,13 +341,17 @@ class Journal:
         return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
 
     def index_freeing_oldest_segment(self, group: int) -> int:
-        """Returns the index at which to compact a non-empty log, to free the oldest segment."""
+        """Returns the index at which to compact a group's non-empty log so that it no longer needs
+        the oldest journal file.
+        """
         log, oldest = self._logs[group], min(self._segments)
         is_old = log.segment_of(log.first_index) == oldest != self._writer.segment.header.number
         return self._moved_from(log) if is_old else log.first_index
 
     def extent(self) -> tuple[int, int]:
-        """Returns the total size in bytes and the number of the segments, as of the last sync."""
+        """Returns the total size in bytes and the number of the journal files, as of
+        the last sync.
+        """
         closed = [segment.header.previous_bytes for segment in self._segments.values()][1:]
         return sum(closed) + self._writer.written_bytes, len(self._segments)
 
@@ -394,7 +401,7 @@ class Journal:
     # Removing segments.
 
     def free_segment(self) -> bool:
-        """Removes the oldest segment, durably, if no group needs it; False when it has to stay.
+        """Durably deletes the oldest journal file if no group needs it; returns whether it did.
 
         One at a time, because the Raft thread waits for it. What a crash leaves begins with a later
         segment; the next start removes the others.
@@ -408,7 +415,8 @@ class Journal:
         return oldest < self._needed
 
     def wipe(self, group: int, index: int) -> dict[int, int]:
-        """Prepares to erase a group's compacted entries before `index` from the disk.
+        """Prepares to physically erase a group's already compacted entries before `index`, by
+        making the journal files that contain them removable.
 
         It copies the live entries out of the segments that may hold those, so that `free_segment`
         removes the segments. Does nothing while the log still has such entries.
@@ -539,7 +547,8 @@ class SegmentWriter:
         self.queued_bytes = 0
 
     def open(self, segment: Segment, written_bytes: int, batch: int) -> None:
-        """Opens `segment` for appending. It has `written_bytes`, and its last batch is `batch`.
+        """Opens a journal file for appending. `written_bytes` is the length of its content, and
+        `batch` the number of its last write.
 
         Nothing may be queued. Raises FatalError when the file cannot be opened.
         """
@@ -571,7 +580,9 @@ class SegmentWriter:
         return self.written_bytes
 
     def close(self) -> None:
-        """Closes the file without writing. May be called again."""
+        """Closes the current journal file without writing the buffered records. May be called
+        again.
+        """
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
@@ -620,7 +631,7 @@ class SegmentWriter:
 
 
 class SegmentReader:
-    """Reads records back from a journal's segments, and verifies each record again."""
+    """Reads records back from the journal files, and verifies each record again."""
 
     def __init__(self, segments: dict[int, Segment]) -> None:
         """`segments` is the journal's own table; this class sees its changes."""
@@ -628,7 +639,7 @@ class SegmentReader:
         self._open: OrderedDict[int, int] = OrderedDict()  # segment number -> descriptor
 
     def read(self, locations: Sequence[EntryLocation]) -> list[bytes]:
-        """Returns the data of the records at `locations`, in that order.
+        """Reads the data of the journal records at `locations`, in that order.
 
         Raises:
             FatalError: an I/O error, or a record that does not pass any more.
@@ -645,7 +656,7 @@ class SegmentReader:
             os.close(descriptor)
 
     def close(self) -> None:
-        """Closes all descriptors."""
+        """Closes all journal files that are open for reading."""
         for number in list(self._open):
             self.forget(number)
 

@@ -22,7 +22,7 @@ _CACHED_ENTRY_OVERHEAD_BYTES = 150
 
 @dataclass(frozen=True, slots=True)
 class EntryLocation:
-    """The location of a log entry in the journal: its segment, offset and data length."""
+    """The location of a log entry in the journal: its file, offset and data length."""
 
     segment: int
     offset: int
@@ -62,8 +62,8 @@ class LogIndex:
 
     @classmethod
     def without_locations(cls, bounds: LogBounds) -> LogIndex:
-        """Creates an index that knows only the log's bounds, for recovery after the segments with
-        its entries were deleted.
+        """Creates an index that has a log's first and last index but no file offsets, for startup
+        after the journal files that first held its entries were deleted.
 
         Later records must copy or drop its entries.
         """
@@ -83,7 +83,9 @@ class LogIndex:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every entry has a location. Always so, except while a journal is recovered."""
+        """Whether the journal file and offset of every log entry are known. Always so, except while
+        a journal is recovered.
+        """
         if not self.last_index:
             return not self._locations
         count = self.last_index - self.first_index + 1
@@ -91,7 +93,9 @@ class LogIndex:
 
     @property
     def record_bytes(self) -> int:
-        """Returns the bytes that all entries take in segments. Linear in the number of entries."""
+        """Returns the total size of this log's entries in the journal files. Linear in the number
+        of entries.
+        """
         return sum(self._sizes) + RECORD_HEADER_BYTES * len(self._sizes)
 
     def first_within(self, bytes_max: int) -> int:
@@ -106,7 +110,7 @@ class LogIndex:
         return index
 
     def exceeds(self, start: int, bytes_max: int) -> bool:
-        """Returns whether the entries from `start` on exceed `bytes_max`.
+        """Returns whether the log entries from index `start` on total more than `bytes_max` bytes.
 
         Reads no earlier entry.
         """
@@ -133,12 +137,15 @@ class LogIndex:
         return EntryLocation(location >> 32, location & 0xFFFF_FFFF, self._sizes[position])
 
     def segment_of(self, index: int) -> int:
-        """Returns the number of the segment that holds an entry. Raises IndexError for others."""
+        """Returns the number of the journal file that holds the log entry at `index`. Raises
+        IndexError for others.
+        """
         return self._locations[self._position(index)] >> 32
 
     @property
     def oldest_segment(self) -> int:
-        """The number of the oldest segment that holds an entry; the log must not be empty.
+        """The number of the oldest journal file that holds an entry of this log, which must not be
+        empty.
 
         Not always the first entry's: of a log that was being moved when a crash came, the first
         entries may stand in a newer segment than those after them. Takes time in the number of
@@ -164,7 +171,8 @@ class LogIndex:
         self._cached_bytes += len(data) + _CACHED_ENTRY_OVERHEAD_BYTES
 
     def trim_cache(self, cached_bytes_max: int) -> None:
-        """Evicts the oldest entries until the cache fits in `cached_bytes_max`.
+        """Drops the oldest log entries from the in-memory cache until it fits in
+        `cached_bytes_max`.
 
         All cached entries must already be written to a file.
         """
@@ -172,8 +180,8 @@ class LogIndex:
             self._forget(self._oldest_cached)
 
     def move(self, index: int, term: int, location: EntryLocation) -> bool:
-        """Updates an entry's location after it was copied to a newer segment; returns False if the
-        copy does not match.
+        """Updates a log entry's location after it was copied to a newer journal file; returns False
+        if the copy does not match the entry.
 
         A log that is moved is moved whole, from its first entry on. So where the originals are gone
         already, the copies take their places from the first one on.

@@ -33,7 +33,7 @@ class Refusal(enum.IntEnum):
 
     @property
     def reason(self) -> str:
-        """Returns this value's name as `Proposal.reason` spells it."""
+        """Returns the refusal's name in lower case with hyphens, as used in `Proposal.reason`."""
         return self.name.lower().replace("_", "-")
 
 
@@ -101,7 +101,7 @@ class Reminder(Header):
 
 
 class TimeoutNow(Header):
-    """Asks the leader's successor to campaign now. pysyncobj builds it, so its keys must stay."""
+    """Asks the target of a leadership transfer to start an election immediately."""
 
     type: Literal["timeout_now"]
 
@@ -126,7 +126,9 @@ class AppendEntries(Header):
 
 
 class AppendReply(Header):
-    """Acknowledges or rejects an append. It also reports that packs or a snapshot have arrived."""
+    """A follower's reply that acknowledges or rejects an AppendEntries message. It also reports
+    that packs or a snapshot have arrived.
+    """
 
     type: Literal["append_reply"]
     success: bool  # the follower's log durably matches the leader's up to `next_index` - 1
@@ -199,7 +201,7 @@ class LeadershipPing(Header):
 
 
 class LeadershipPong(Header):
-    """Confirms the leader's term."""
+    """A voter's reply to a leader's ping, which confirms that it knows no newer term."""
 
     type: Literal["leadership_pong"]
     round: int  # echoes the ping's; it also confirms all earlier rounds

@@ -16,9 +16,11 @@ class Stoppable(Protocol):
 
     @property
     def done(self) -> bool:
-        """Whether it has already completed or been closed."""
+        """Whether the request has already completed, or the connection is already closed."""
 
-    def stop(self) -> None: ...
+    def stop(self) -> None:
+        """Aborts the request or closes the connection, because the Raft thread is exiting."""
+        ...
 
 
 class Connection(Stoppable, Protocol):

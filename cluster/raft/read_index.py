@@ -92,11 +92,11 @@ class Reads:
 
     @property
     def done(self) -> bool:
-        """Whether the read has completed in every group."""
+        """Whether the caller's linearizable read has completed in each Raft group."""
         return all(read.done for read in self.by_group.values())
 
     def stop(self) -> None:
-        """Aborts the read in every group, at shutdown."""
+        """Aborts the caller's pending linearizable read in each Raft group, at shutdown."""
         for read in self.by_group.values():
             read.stop()
 
@@ -160,7 +160,7 @@ class ReadIndex:
         self._new_reads.append(read)
 
     def has_reads(self) -> bool:
-        """Returns whether a read waits for this replica's state, or soon will."""
+        """Returns whether any linearizable read is pending on this replica."""
         return bool(self._new_reads or self._sent or self._unapplied)
 
     def reads_wake_at(self) -> float:
@@ -353,7 +353,9 @@ class ReadIndex:
         engine.send(node, pong)
 
     def on_leadership_pong(self, node: Node, message: LeadershipPong) -> None:
-        """Counts a voter's confirmation of this leader for its round and all earlier rounds."""
+        """Handles a voter's reply to a ping by which this leader confirms its leadership for reads;
+        the reply also counts for all earlier pings.
+        """
         engine = self._engine
         if not engine.is_leader or message["term"] != engine.current_term:
             return

@@ -1,4 +1,5 @@
-"""Opening a journal: reads every segment, verifies it, truncates a torn tail, refuses damage.
+"""Reads the journal at startup: verifies every file, truncates a torn final write, and fails on any
+other corruption.
 
 Owns: what the records of a journal mean when they are read in order, and the rewriting of the last
 segment.
@@ -81,7 +82,7 @@ class _Tail:
 
 
 def damaged(path: Path, offset: int, what: str) -> FatalError:
-    """Builds the FatalError for a damaged segment."""
+    """Builds the FatalError for a corrupt journal file."""
     return FatalError(
         f"journal segment {str(path)!r} is damaged at byte {offset}: {what}; entries that this "
         "node acknowledged may be lost, so it must not vote or answer with what is left: check the "

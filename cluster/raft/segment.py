@@ -1,4 +1,4 @@
-"""The file format of a journal segment, and how to tell a torn write from damage.
+"""The format of a journal file (a segment), and how to distinguish a torn write from corruption.
 
 Owns the format. Pure: bytes in, values out; no file is opened here.
 
@@ -104,7 +104,9 @@ class SegmentHeader:
 
     @property
     def seed(self) -> int:
-        """The initial value for the CRC-32 of this segment's records, derived from its salt."""
+        """The initial value for the CRC-32 of this journal file's records, derived from
+        its salt.
+        """
         return zlib.crc32(self.salt)
 
 
@@ -152,18 +154,18 @@ class HeaderError(ValueError):
 
 
 def segment_name(number: int) -> str:
-    """Returns the file name of segment `number`."""
+    """Returns the name of the journal file with this sequence number."""
     return f"{number:010d}.segment"
 
 
 def segment_number(name: str) -> int | None:
-    """Returns the number in a segment's file name; None for other files."""
+    """Returns the sequence number in a journal file's name; None for other files."""
     match = _NAME.fullmatch(name)
     return int(match[1]) if match else None
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """Returns the bytes that a segment begins with."""
+    """Serializes the header with which a journal file begins."""
     lines = b"".join(
         _GROUP_LINE.pack(group, log.first_index, log.last_index, log.last_term)
         for group, log in sorted(header.logs.items())
@@ -177,7 +179,7 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes) -> tuple[SegmentHeader, int]:
-    """Reads the header of a segment.
+    """Parses the header at the start of a journal file.
 
     Returns:
         The header and its length in bytes: where the first batch begins.
@@ -220,7 +222,9 @@ def decode_header(data: bytes) -> tuple[SegmentHeader, int]:
 
 
 def encode_record(seed: int, kind: int, group: int, index: int, term: int, data: bytes) -> bytes:
-    """Encodes one record with its data. The bytes do not depend on the record's offset."""
+    """Serializes one journal record: a checksummed header, followed by `data`. The bytes do not
+    depend on the record's offset.
+    """
     tail = _RECORD_TAIL.pack(len(data), kind, group, index, term)
     return b"".join((_CRC.pack(zlib.crc32(data, zlib.crc32(tail, seed))), tail, data))
 
@@ -297,8 +301,8 @@ def _batch_end(data: bytes, record: Record, header: SegmentHeader, number: int) 
 
 
 def is_torn(data: bytes, header: SegmentHeader, broken: InvalidRecord) -> bool:
-    """Returns whether the invalid record in the last segment is a torn write, from a crash before a
-    sync completed.
+    """Returns whether an invalid record in the newest journal file is a torn write, from a crash
+    before a sync completed.
 
     The reasoning is in the module's docstring. False means: acknowledged data is damaged.
     """

@@ -51,7 +51,9 @@ class Snapshots:
     # ---- compaction
 
     def extent(self, journal: Journal) -> LogExtent:
-        """Returns the sizes of this log and of the whole journal."""
+        """Returns the size of this group's Raft log, and that of the journal that all
+        groups share.
+        """
         engine = self._engine
         journal_bytes, journal_segments = journal.extent()
         return LogExtent(

@@ -79,7 +79,9 @@ class SalvagedState:
     repository_paths: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by id
 
     def describe(self, names_max: int | None = None) -> list[str]:
-        """Returns a line for each loss and fix, with at most `names_max` paths or users."""
+        """Returns a line for the operator about each loss and fix in this salvaged state, naming at
+        most `names_max` paths or users.
+        """
         lines = report_lines(self.losses, self.fixes, self.repository_paths, names_max)
         return [f"group {self.layout.group}: {line}" for line in lines]
 

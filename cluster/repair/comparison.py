@@ -57,8 +57,8 @@ class Comparisons:
             await self.decide(await self._peers.ask(all_totals=True))
 
     async def decide(self, peers: Sequence[Peer]) -> list[str]:
-        """Confirms, disputes or marks the state as damaged, based on the peers' full lists of
-        recent checksums.
+        """Compares this state's recent checksums with the peers', and marks the state as confirmed,
+        disputed or damaged accordingly.
 
         Returns the peers without a common index.
         """

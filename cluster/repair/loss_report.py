@@ -17,7 +17,9 @@ def report_lines(
     paths: Mapping[str, str],
     names_max: int | None,
 ) -> Iterator[str]:
-    """Yields a line for each loss and fix. `paths` is by repository id."""
+    """Yields a line for the operator about each range of rows that a damaged state has lost, and
+    each fix made to it. `paths` is by repository id.
+    """
     if not losses:
         yield "its checks find no wrong or lost row"
 

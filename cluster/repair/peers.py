@@ -1,4 +1,4 @@
-"""Asks the other members about their states."""
+"""Queries the other members for the checksums, damage and repair progress of their states."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ class Peers:
         return list(members.values())
 
     def is_any_repairing(self, peers: Sequence[Peer]) -> bool:
-        """Returns whether another member is being repaired, by the answers in `peers`."""
+        """Returns whether another member is repairing its state, according to the statuses in
+        `peers`.
+        """
         running = {peer.node for peer in peers if peer.status.condition.states}
         recently = time.monotonic() - _RESTART_S_MAX
         if any(at > recently and name not in running for name, at in self._damaged_at.items()):

@@ -95,7 +95,9 @@ def save_record(layout: GroupLayout, record: DamageRecord) -> bool:
 
 
 def set_in_service(layout: GroupLayout, is_in_service: bool) -> None:
-    """Allows or forbids all reads of the state. A start sets this again from the record."""
+    """Allows or forbids all reads of a group's state, by removing or creating a marker file. A
+    start sets this again from the record.
+    """
     marker = Path(out_of_service_file(layout))
     if is_in_service:
         marker.unlink(missing_ok=True)
@@ -110,7 +112,7 @@ def set_in_service(layout: GroupLayout, is_in_service: bool) -> None:
 
 
 def kept_folder(layout: GroupLayout) -> Path:
-    """Returns the folder with the state that the last repair replaced."""
+    """Returns the folder that keeps a group's old, damaged state database after a repair."""
     return layout.state_dir / "damaged-state"
 
 
@@ -128,7 +130,7 @@ def keep_state(layout: GroupLayout, generation: int) -> None:
 
 
 def discard_kept_state(layout: GroupLayout) -> None:
-    """Deletes the state that the last repair replaced."""
+    """Deletes the old, damaged state database that was kept after a group's last repair."""
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(kept_folder(layout))
 

@@ -43,8 +43,8 @@ _READ_BYTES = 1024 * 1024
 def verdicts(
     totals: Mapping[str, bytes], voters: Collection[str]
 ) -> dict[str, Recount.Step.ValueType]:
-    """Returns what each node should do with its stored checksums, for the nodes whose rehashed rows
-    match a majority's.
+    """Decides, from the checksum that each node has recomputed from its rows, what the nodes that
+    agree with a majority must do with their stored checksums.
     """
     by_total = collections.defaultdict(set)
     for node, total in totals.items():
@@ -73,8 +73,8 @@ class Recounts:
         self._had_false_alarm = False
 
     async def lead(self, peers: Sequence[Peer]) -> None:
-        """Coordinates one recount: halts apply on all nodes, has them rehash their rows, and sends
-        the verdict.
+        """Coordinates a cluster-wide recomputation of the state's checksums: pauses apply on all
+        nodes, has them hash their rows, and sends them the result.
         """
         by_name = {peer.node: peer for peer in peers}
 
@@ -110,8 +110,8 @@ class Recounts:
         await ask_all(endings, _HASH_TIMEOUT_S)
 
     async def take_step(self, request: Recount) -> Recount:
-        """Runs one step of the voters' joint rehashing of their rows on this replica: halts apply,
-        hashes the rows, or acts on the verdict.
+        """Runs this replica's part in a cluster-wide recomputation of the state's checksums: pauses
+        apply, hashes the rows, or acts on the result, as `request.step` says.
 
         Raises Unavailable.
         """

@@ -84,8 +84,8 @@ class Repairer:
         self._advanced_at = 0.0
 
     async def step(self) -> None:
-        """Repairs the state from a healthy peer if there is one, or else checks whether only the
-        checksums are wrong.
+        """Makes one attempt to repair a damaged state: from a healthy peer's snapshot if there is
+        one, or else by checking whether its rows are intact and only their checksums wrong.
         """
         replica = self._replica
         applied_index = replica.store.applied_index

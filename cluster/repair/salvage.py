@@ -53,11 +53,15 @@ class Loss(NamedTuple):
         return 100 * missing // self.expected_bytes if missing > 0 else 0
 
     def is_in(self, table: str) -> bool:
-        """Returns whether this damaged range may be in `table`."""
+        """Returns whether this range of corrupt or missing rows may be in the SQLite
+        table `table`.
+        """
         return self.table in (table, ANY_TABLE)
 
     def touches(self, *prefix: str | bytes) -> bool:
-        """Returns whether a key that starts with these values may be in the range."""
+        """Returns whether this range of corrupt or missing rows may include a primary key that
+        starts with `prefix`.
+        """
         try:
             return self.first[: len(prefix)] <= prefix and prefix[: len(self.last)] <= self.last
         except TypeError:  # the damage has hit the key itself
@@ -113,7 +117,9 @@ class Salvage:
                 self._fill(table, self._rows_around_damage(table))
 
     def losses(self) -> list[Loss]:
-        """Returns where the copied rows may differ from those that the state should have."""
+        """Returns the key ranges in which the rows copied from the damaged state may be wrong or
+        missing.
+        """
         if self.head is not None and self.head.total == total_of_rows(self._target):
             return []
 

@@ -87,7 +87,9 @@ class SnapshotSource:
         self._is_cramped = is_out_of_space
 
     def pinned_index(self, group: int) -> int | None:
-        """Returns the index of the oldest kept snapshot, whose receiver needs the log after it."""
+        """Returns the log index of the oldest snapshot that is kept for a peer, beyond which the
+        log must not be compacted; None if there is none.
+        """
         self._expire(group)
         return min((copy.manifest.index for copy in self._copies[group]), default=None)
 
@@ -236,7 +238,9 @@ class SnapshotSource:
 
 
 def remove_copies(layout: GroupLayout) -> None:
-    """Removes the snapshot copies that an earlier process kept. Called when a node starts."""
+    """Deletes the copies of the state database that an earlier process made to send as snapshots.
+    Called when a node starts.
+    """
     shutil.rmtree(_folder(layout), ignore_errors=True)
 
 

@@ -72,7 +72,9 @@ class StagedSnapshot:
 
     @classmethod
     def begin(cls, layout: GroupLayout, manifest: peer_pb2.SnapshotManifest) -> StagedSnapshot:
-        """Resumes the staged snapshot if it has the same manifest, or else starts a new one."""
+        """Resumes the partly downloaded snapshot on disk if it has the same manifest, or else
+        starts a new download folder.
+        """
         staged = cls(layout, manifest)
         if _read_manifest(staged._folder / "manifest") != manifest:
             staged.discard()
@@ -100,18 +102,18 @@ class StagedSnapshot:
 
     @property
     def received_bytes(self) -> int:
-        """How much of the database is here."""
+        """The number of bytes of the snapshot's database that have been downloaded."""
         if self.database.exists():
             return self.manifest.database_bytes
         return self._part.stat().st_size if self._part.exists() else 0
 
     @property
     def complete(self) -> bool:
-        """Whether the database is here and was verified."""
+        """Whether the snapshot's state database is fully downloaded and verified."""
         return self.database.exists()
 
     def write(self, chunks: Sequence[bytes]) -> None:
-        """Appends to the database. Raises OSError."""
+        """Appends downloaded chunks to the snapshot's partial database file. Raises OSError."""
         failpoint("snapshot.stage.before_write")
         with open(self._part, "ab") as file:
             for chunk in chunks:
@@ -184,7 +186,8 @@ class StagedSnapshot:
         return position.applied_index, position.applied_term
 
     def packs(self) -> Iterator[PackLocation]:
-        """Yields the packs needed to install the snapshot: the live packs that no tier has.
+        """Yields the packs needed to install the snapshot: those that its repositories use and that
+        are not stored in the tier.
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
