@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
 
 
 def _absolute(path: Path, info: ValidationInfo) -> Path:
-    """Makes a path absolute, starting from the folder of the configuration file. Links stay."""
+    """Makes a path absolute, relative to the configuration file. Symlinks are not resolved."""
     base = (info.context or {}).get("base", Path.cwd())
     named = Path(base / path.expanduser()).absolute()
     short = Path(os.path.normpath(named))  # differs in meaning if `..` follows a link

@@ -326,7 +326,9 @@ class _Late[T]:
 
 
 class _Cycles:
-    """The parts that others need before they can be built. No constructor may call these."""
+    """The components that others refer to before they are built, because of circular dependencies.
+    No constructor may call these.
+    """
 
     def __init__(self) -> None:
         # It needs the transport, the gate and the snapshot receiver, and they call it.

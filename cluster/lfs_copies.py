@@ -160,7 +160,7 @@ class _Upload:
         self.idle_timer = idle_timer
 
     def stream_to(self, replica: log_pb2.Replica, path: Path) -> None:
-        """Opens the file at once, because the edge renames it at the end."""
+        """Opens the file immediately, because the edge renames it at the end."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
@@ -174,7 +174,7 @@ class _Upload:
         self.copies.running[replica.replica_id].task.add_done_callback(ended)
 
     def offer(self, readable: int) -> None:
-        """Tells the streams that the file's first `readable` bytes can be sent."""
+        """Notifies the streams that the file's first `readable` bytes can be sent."""
         self._readable = max(self._readable, readable)
         self._grew.set()
         self._grew.clear()

@@ -1,10 +1,10 @@
 """Compacts this node's Raft logs: drops old entries that the states hold durably.
 
-Each replica compacts (*cuts*) its own log when that is long enough, leader and followers alike. The
-logs of all groups share one journal on disk, so it also cuts a short log that keeps an old journal
-segment from being deleted. This module decides when to cut; the engine decides how much
-(raft/snapshots.py). The state is synced on a thread of the pool; the cut itself is a short task on
-the Raft thread, and so is the removal of each segment that is no longer needed.
+Each replica compacts its own log when that is long enough, leader and followers alike. The
+logs of all groups share one journal on disk, so it also compacts a short log that keeps an old
+journal segment from being deleted. This module decides when to compact; the engine decides how much
+(raft/snapshots.py). The state is synced on a thread of the pool; compaction itself is a short task
+on the Raft thread, and so is the removal of each segment that is no longer needed.
 
 A *pin* is the oldest entry that somebody still needs: an outgoing snapshot, the backup, or a member
 that is behind. Compaction stops at the oldest pin. A member's pin holds only within limits, and
@@ -77,7 +77,7 @@ class Compactor:
         self._interval_s = interval_s
 
     async def run(self) -> None:
-        """Syncs packs and compacts the logs at each interval, for ever."""
+        """Syncs packs and compacts the logs at each interval, forever."""
         while True:
             await next_tick(self._interval_s)
             await asyncio.get_running_loop().run_in_executor(None, self._sync_packs)
@@ -102,7 +102,7 @@ class Compactor:
             if any(
                 pin is not None and pin <= extent.first_index for pin in (archive_pin, member_pin)
             ):
-                continue  # a cut would sync the state every second and drop nothing
+                continue  # compacting would sync the state every second and drop nothing
             if self._is_due(extent) or await self._holds_back(group, extent):
                 await self._cut(group, extent, archive_pin)
                 may_free = True
@@ -140,8 +140,8 @@ class Compactor:
         """Physically erases a group's already compacted log entries before `index`, and the packs
         embedded in them, from the journal files.
 
-        It also cuts the logs that still use the same journal files. If a pin prevents that, a later
-        call finishes the work.
+        It also compacts the logs that still use the same journal files. If a pin prevents that, a
+        later call finishes the work.
         """
         for _ in range(2):
             wiped = self._host.run_on(group, lambda raft: raft.log.wipe(index))
@@ -169,7 +169,7 @@ class Compactor:
         return "too many entries" if entries > _CATCH_UP_ENTRIES_MAX else ""
 
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:
-        """Whether this log keeps the oldest segment of a journal that is too long."""
+        """Whether this log keeps the oldest file of an oversized journal from being deleted."""
         left_bytes = self._config.compaction_bytes_min // 2
         return extent.journal_segments > 1 and await asyncio.wrap_future(
             self._host.run_on(group, lambda raft: raft.log.pins_old_segments(left_bytes))

@@ -57,7 +57,7 @@ class DiskProbe:
         self._was_busy: collections.deque[bool] = collections.deque(maxlen=_SAMPLES)
         self._path = folder / "disk-probe"
         self._monotonic = monotonic
-        self._waited_s = 0.0  # for the write under way
+        self._waited_s = 0.0  # for the write in progress
         self._stalled_since: float | None = None  # the start of the first overdue probe in a row
         self._quick: tuple[float, float] | None = None  # of the first and last quick one in a row
 
@@ -87,7 +87,7 @@ class DiskProbe:
             condition.sync_ms_min = int(min(self._syncs_s) * 1000)
 
     async def run(self) -> None:
-        """Probes the disk at each interval, for ever."""
+        """Probes the disk at each interval, forever."""
         while True:
             await self.probe()
             await next_tick(_INTERVAL_S / 2 if self._is_delayed else _INTERVAL_S)
@@ -102,7 +102,7 @@ class DiskProbe:
                 self._note_tick(began_at)
             self._syncs_s.append(write.result())
         except OSError as error:
-            if error.errno not in NO_SPACE:  # which the reserve tells
+            if error.errno not in NO_SPACE:  # the disk reserve reports that
                 log.error("a test write to the disk failed", extra=fields(error=str(error)))
         finally:
             write.cancel()
@@ -132,7 +132,7 @@ class DiskProbe:
         return math.ceil((self._monotonic() - moment) * 1000)
 
     def _has_large_write(self) -> bool:
-        """Whether a large file is so new that a sound disk may still be flushing it."""
+        """Whether a large file is so new that a healthy disk may still be flushing it."""
         for quarantine in self._quarantines:
             for folder, _, names in os.walk(quarantine):
                 if any(_may_be_flushing(Path(folder, name)) for name in names):

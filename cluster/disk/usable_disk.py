@@ -71,7 +71,7 @@ def _check_state(layout: GroupLayout, node: str, *, holds_level: bool) -> None:
 
 @contextlib.contextmanager
 def _ignoring_damage() -> Iterator[None]:
-    """Ignores the errors that the start meets again, and then reports or repairs."""
+    """Suppresses errors of corruption, which startup will hit again and then report or repair."""
     try:
         with contextlib.suppress(DamagedState, sqlite3.Error, OSError):
             yield

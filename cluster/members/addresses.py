@@ -1,9 +1,9 @@
 """Updates the configurations of the groups when a node comes back at another address.
 
 Others reach it meanwhile by the address that its own streams announce (`peer/link.py`). If all
-nodes moved at once, none reaches another, so this node tries the addresses in its own
+nodes moved together, none reaches another, so this node tries the addresses in its own
 configuration. Owns the change of an address, on the node that moved and on the leader that it asks,
-and the search for a node that is there already.
+and the search for a node that is already there.
 """
 
 from __future__ import annotations

@@ -131,7 +131,7 @@ def founders_authority(files: TlsFiles, now: datetime.datetime) -> CertifiedKey:
     start, or else a new one.
 
     Raises:
-        ConfigError: files of a CA are there already and unusable.
+        ConfigError: files of a CA are already there and unusable.
     """
     assert files.ca_key is not None, "the configuration demands it"
     if not (files.ca_key.exists() and files.ca.exists()):
@@ -161,7 +161,7 @@ def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime)
     """Derives the cluster's CA from the bootstrap secret; all founding nodes get the same one.
 
     Raises:
-        ConfigError: the secret is missing, unusable, or not that of the CA that is there already.
+        ConfigError: the secret is missing, unusable, or not that of the CA that is already there.
     """
     authority = authority_of_secret(read_bootstrap_secret(secret_file), now)
     if files.ca.exists() and not is_ca_of_secret(files.ca, secret_file, now):

@@ -298,8 +298,8 @@ class Formation:
         *,
         fill: bool,
     ) -> FoundingRecord | None:
-        """Returns the founding that the cluster record allows. With None the node stays up and
-        waits, since a member may come back.
+        """Returns the founding that the external cluster record permits. With None the node stays
+        up and waits, since a member may come back.
 
         A record that names exactly these replicas was left by a founder that died before it
         founded: none of them belongs to a cluster, so that cluster has never stored anything.

@@ -59,7 +59,7 @@ class JoinPlan:
 
 
 async def enrol_with_token(plan: JoinPlan) -> None:
-    """Gets this node's certificate with a join token. Waits for ever for a member to answer.
+    """Gets this node's certificate with a join token. Waits forever for a member to answer.
 
     Raises:
         ConfigError: the token is of no use, or a member refused it; nothing was changed there.

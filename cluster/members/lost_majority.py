@@ -311,7 +311,7 @@ def _log_summary(disk: NodeDisk, group: int) -> LogSummary:
 def _configurations(
     disk: NodeDisk, identity: NodeIdentity, group: int
 ) -> list[log_pb2.Configuration]:
-    """Returns the group's applied configuration and the later ones. The last is in force."""
+    """Returns the group's applied configuration and the later ones. The last is in effect."""
     applied = disk.stores[group].configuration
     found = [founding_configuration(identity)]
     if applied is not None:

@@ -140,8 +140,8 @@ def _step_of_change(
     caught_up: frozenset[str],
 ) -> Step:
     if change.cancelling or change.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
-        # A leader that is being removed hands over at once: it does not hear when the other groups
-        # let it go.
+        # A leader that is being removed hands over immediately: it does not hear when the other
+        # groups remove it.
         if not others_done and change.replica_id != me:
             return Step("wait", change.node, reason="the other groups must change first")
         # A newcomer that is taken back was never needed for the majority, or not for long.

@@ -34,7 +34,7 @@ def derived_chunks(
             pack, _ = layout.pack_paths(header.repository_id, header.digest)
             places.append(derived_path(pack, header.digest, kind))
         for path in places:
-            # A file that an error cuts short fails its checksum, and is derived again.
+            # A file truncated by an error fails its checksum, and is derived again.
             with contextlib.suppress(OSError), path.open("rb") as file:
                 if (size := os.fstat(file.fileno()).st_size) <= left:
                     left -= size

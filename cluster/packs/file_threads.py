@@ -40,7 +40,7 @@ class FileThreads:
         self._writing_since: dict[object, float] = {}
 
     def oldest_write_s(self) -> float:
-        """Returns the age of the oldest running write, even if its caller has given up."""
+        """Returns the age of the oldest running write, even if its caller has stopped waiting."""
         now = time.monotonic()
         return now - min([now, *self._writing_since.copy().values()])
 

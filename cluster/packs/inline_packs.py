@@ -2,8 +2,8 @@
 
 One sync of the journal makes such a pack and its entry durable, on each replica at the same time;
 apply writes the files without waiting for the disk. Until the files are synced, only the journal's
-copy survives a power cut. So the journal is never cut before that (`StateStore.sync_files`), and a
-start rewrites the packs that came since the last sync.
+copy survives a power cut. So the journal is never compacted before that (`StateStore.sync_files`),
+and a start rewrites the packs that came since the last sync.
 
     groups/<group>/synced-packs     index of an entry: the files of all packs up to it are durable
 

@@ -49,7 +49,7 @@ class MergedPacks:
         self._found_merged_packs = False
 
     async def run(self) -> None:
-        """Removes packs that merges have replaced whenever the disk is low on space, for ever."""
+        """Removes packs that merges have replaced whenever the disk is low on space, forever."""
         space, due_at = self._space, 0.0
         while True:
             await next_tick(_POLL_INTERVAL_S)

@@ -61,7 +61,7 @@ class PackWriter:
     def __init__(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> None:
         self._layout = layout
         self._header = header
-        self._lock = threading.Lock()  # a discard may overtake a write that is under way
+        self._lock = threading.Lock()  # a discard may overtake a write that is in progress
         self._closed = False
         stem = f"stage-{uuid.uuid4().hex}"
         parts = (("pack", header.pack_bytes, header.digest),

@@ -1,9 +1,9 @@
 """Periodically refetches, from any node, the packs that the state refers to but this disk lacks.
 
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
-its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
-until it is back. Owns that record. Does not check the bytes of files that exist. Must not move
-folders of repositories that are deleted: apply does. An LFS file counts as a pack. A pack that
+its disk lost files. Apply reports such a pack immediately. A lost pack is on record (status,
+metric) until it is back. Owns that record. Does not check the bytes of files that exist. Must not
+move folders of repositories that are deleted: apply does. An LFS file counts as a pack. A pack that
 a tier has is never missing: its next use loads it.
 """
 
@@ -116,7 +116,7 @@ class PackRepair:
         group.missing_digests.extend(p.digest for p in itertools.islice(known.missing, _NAMED_MAX))
 
     async def run(self) -> None:
-        """Finds and fetches missing packs, at intervals and on request, for ever."""
+        """Finds and fetches missing packs, at intervals and on request, forever."""
         loop = self._loop = asyncio.get_running_loop()
         scan_at = loop.time()
         try:
@@ -184,7 +184,7 @@ class PackRepair:
         await self._fetch_missing(group)
 
     async def _fetch_missing(self, group: int) -> None:
-        """Fetches the packs that are on record as missing."""
+        """Fetches the packs that are recorded as missing."""
         known = self._known.get(group, _Known())
         gauge = self._metrics.packs_missing.labels(group)
         gauge.set(len(known.missing))

@@ -229,7 +229,7 @@ class PackReceiver:
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         sender: str,
     ) -> bool:
-        """Stores a staged pack durably; true when it was here before."""
+        """Stores a pack that a peer uploads durably; returns True if this node already had it."""
         layout = layout_of(self._layouts, header.group)
         if not header.growing:
             self._interrupt_fetch(header, 0)
@@ -377,7 +377,9 @@ class PackReceiver:
         return True
 
     def _interrupt_fetch(self, header: peer_pb2.PackHeader, received_bytes_max: int) -> None:
-        """Makes a running fetch of the pack give way, unless it has received more than so much."""
+        """Interrupts a running fetch of the pack, unless it has already received more than the
+        given number of bytes.
+        """
         key = (header.group, header.digest)
         if key in self._running_fetches:
             incoming, stop = self._running_fetches[key]
@@ -448,7 +450,7 @@ class PackReceiver:
     # ---- steps of every arrival
 
     async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-        """Returns whether a pack is durable here already, so that it need not be received.
+        """Returns whether a pack is already durable here, so that it need not be received.
 
         It also looks at the disk, because the sender will rely on this copy.
         """
@@ -463,7 +465,7 @@ class PackReceiver:
         messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
         pace: RateLimit | None = None,
     ) -> None:
-        """Takes in the rest of a pack, and its derived files before apply can move the pack."""
+        """Receives the rest of a pack, and its derived files, before apply can move the pack."""
         derived = IncomingDerived(layout_of(self._layouts, header.group))
         watchdog = self._links.watchdog(
             sender, math.inf if header.growing else self._limits.idle_timeout_s_for(header)

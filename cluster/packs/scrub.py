@@ -145,7 +145,7 @@ class Scrubber:
         return len({one.digest for one in left if one.group == group})
 
     async def run(self) -> None:
-        """Scrubs at each interval and on request, for ever; checks suspect packs in between."""
+        """Scrubs at each interval and on request, forever; checks suspect packs in between."""
         if await self._in_thread(self._was_interrupted):
             self._asked.set()
         try:
@@ -295,8 +295,9 @@ class Scrubber:
         await self._count_faults_left(self._report)
 
     async def _check_suspect(self, group: int, digest: bytes) -> None:
-        """Checks and heals all copies of a pack. It stays a suspect while it is damaged, because
-        the node with a good copy may be down only for a moment."""
+        """Checks and repairs all copies of a pack. It stays a suspect while it is damaged, because
+        the node with a good copy may be down only for a moment.
+        """
         key = group, digest
         began_s = time.monotonic()
         report = self._report
@@ -330,7 +331,7 @@ class Scrubber:
                     fault.healed = fault.healed or await self._is_stored(fault.group, fault.digest)
 
     async def _count_faults_left(self, report: core_pb2.CoreNodeVerification) -> int:
-        """Records and returns how many faults are not healed."""
+        """Records and returns how many faults are not repaired."""
         unhealed = {fault.group for fault in report.faults if not fault.healed}
         for group, layout in self._layouts.items():
             if group not in unhealed:
@@ -342,7 +343,7 @@ class Scrubber:
     async def _check(
         self, group: int, location: PackLocation, report: core_pb2.CoreNodeVerification
     ) -> bool:
-        """Checks a pack, and heals it if needed. Returns whether damaged files are left."""
+        """Checks a pack, and repairs it if needed. Returns whether damaged files are left."""
         self._metrics.scrubbed_bytes.inc(location.pack_bytes + location.index_bytes)
         if location in self._sound:
             return False
@@ -519,8 +520,8 @@ class Scrubber:
     def _read_ahead(
         self, layout: GroupLayout, batch: Sequence[PackLocation]
     ) -> tuple[set[PackLocation], int]:
-        """Returns the sound packs among those that are small or already hashed, and the bytes read.
-        Blocks. `_check` handles all others, and reports their faults."""
+        """Returns the intact packs among those that are small or already hashed, and the bytes
+        read. Blocks. `_check` handles all others, and reports their faults."""
         sound, sizes = set(), []
 
         def digest_of(path: str) -> bytes | None:

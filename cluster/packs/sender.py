@@ -135,7 +135,7 @@ class PackSender:
                     await wait(call.write(peer_pb2.StagePackRequest(derived=derived)))
                 await wait(call.done_writing())
             except asyncio.InvalidStateError:
-                pass  # the call ended between two writes; its answer tells why
+                pass  # the call ended between two writes; its response says why
             finally:
                 enough.cancel()
             response: peer_pb2.StagePackResponse = await wait(call)
@@ -201,7 +201,7 @@ class PackSender:
                 await write(peer_pb2.FetchPackResponse(derived=derived))
 
     async def serve_batch(self, request: peer_pb2.FetchPacksRequest) -> list[bytes]:
-        """Handles a FetchPacks call: returns several small packs at once.
+        """Handles a FetchPacks call: returns several small packs in one response.
 
         Raises InvalidArgument, NotFound.
         """

@@ -18,9 +18,9 @@ A sweep has three steps:
    the folders of the other repositories, and a file that a listing misses merely stays. Any LFS
    file may go, so it asks about all of them. It lists many deleted repositories only once a day
    (`TombstoneWatch`).
-2. If it finds files, it compacts (*cuts*) the log up to the retention, because the log of a quiet
+2. If it finds files, it compacts the log up to the retention, because the log of a quiet
    cluster would reference them for months. A purge or an `EndRetention` leaves no retention, so the
-   log is cut up to that entry.
+   log is compacted up to that entry.
 3. It scans the rest of the log, and deletes the files that no entry references. The last check and
    the removal from `DurablePacks` are one task on the Raft thread, so that no entry comes between.
    A file that is uploaded again meanwhile has another inode, and stays.
@@ -269,7 +269,9 @@ class Sweeper:
     async def _removable_during_base(
         self, group: int, first_index: int, due: list[_Found]
     ) -> list[_Found]:
-        """Returns what may go while a base is written: purged or erased files, and staged packs."""
+        """Returns the files that may be deleted while the backup writes a base: purged or erased
+        files, and staged packs.
+        """
         found = await asyncio.to_thread(self._find, group, first_index, 0, 0, 0.0)
         found += [item for item in due if item.kind == "quarantine"]
         if len(found) < len(due):
@@ -319,8 +321,8 @@ class Sweeper:
             found = await read(query)
         if not found:
             return 0
-        # Cut the log only up to the entries that added these files, and keep what an absent member
-        # lacks. A routine eviction must not force that member to install a snapshot.
+        # Compact the log only up to the entries that added these files, and keep what an absent
+        # member lacks. A routine eviction must not force that member to install a snapshot.
         pin = self._member_pin((await asyncio.wrap_future(self._host.extents()))[group])
         digests = {digest for item in found for digest in item.digests}
         if await self.compact_log_past(group, digests, pin):
@@ -392,7 +394,7 @@ class Sweeper:
             return 0, are_any
         await self._cut_log(group, cut_at)
         async with self._locks[group]:
-            # A snapshot in transit holds the cut back, and may name what later merges replaced.
+            # A snapshot in transit delays compaction, and may name what later merges replaced.
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found, _, _ = await asyncio.to_thread(find, min(index_max, extent.first_index))
             may_go = found and not await self._is_base_running(group)

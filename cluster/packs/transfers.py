@@ -11,7 +11,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 import grpc
 from grpc import aio
 
-# Up to this size a file's time is the round trip, not the bytes, so many are fetched at once.
+# Up to this size a file's time is the round trip, not the bytes, so many are fetched together.
 SMALL_BYTES_MAX = 128 * 1024
 _POLL_INTERVAL_S = 1.0
 _UNREACHED_POLLS_MAX = 3

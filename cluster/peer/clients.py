@@ -168,7 +168,7 @@ _UNKNOWN_CA = (
 
 
 def handshake_failure(details: str) -> str:
-    """Returns why a TLS handshake failed, which gRPC tells only in a call's `details`; else ""."""
+    """Extracts why a TLS handshake failed from a gRPC call's `details`; "" if none did."""
     if "Hostname Verification Check failed" in details:
         return _WRONG_NAME
     found = _HANDSHAKE.search(details)
@@ -334,7 +334,7 @@ class PeerClients:
         return response
 
     def _note(self, peer: PeerAddress, error: aio.AioRpcError) -> None:
-        """Logs a peer's TLS problem once, because a node that forms a cluster retries for ever."""
+        """Logs a peer's TLS problem once, because a node that forms a cluster retries forever."""
         problem = tls_problem(peer, error.details() or "")
         if problem and self._last_logged.get(peer) != problem:
             self._last_logged[peer] = problem

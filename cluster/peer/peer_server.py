@@ -199,7 +199,7 @@ class PeerServer:
             self._service.fetches = self._service.snapshots = None
 
     async def stop(self, grace_s: float | None = None) -> None:
-        """Stops listening; calls under way get `grace_s` seconds."""
+        """Stops listening; calls in progress get `grace_s` seconds."""
         await self._server.stop(grace_s)
 
 

@@ -20,7 +20,7 @@ def node_of_replica(replica_id: str) -> str:
 
 
 class Roster:
-    """Tells whether a calling replica or node was removed from the cluster.
+    """Checks whether a calling replica or node was removed from the cluster.
 
     It uses the newest Raft configuration of each local group. If a group lags behind, a removed
     caller may still be accepted for a while.

@@ -139,7 +139,7 @@ class Appending:
 
     def _refuse_other_history(self, node: Node, message: AppendEntries, entry: EntryId) -> None:
         """Refuses an append whose `entry` has other content here. Either may have been
-        acknowledged, so ours is never removed. Raises DivergedLog if the cluster has gone on."""
+        acknowledged, so ours is never removed. Raises DivergedLog if the cluster has advanced."""
         engine = self._engine
         if message["term"] > entry.term and message["commit_index"] >= entry.index:
             raise DivergedLog(
@@ -226,7 +226,7 @@ class Appending:
         if self._held_back is not None and self._held_back.index <= match_index:
             self._held_back = None
 
-        # A configuration is in force as soon as it is in the log, even if it is not committed.
+        # A configuration is in effect as soon as it is in the log, even if it is not committed.
         if members_changed:
             self._membership.adopt_configuration()
         return match_index

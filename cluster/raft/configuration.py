@@ -1,6 +1,6 @@
 """Tracks a Raft group's configuration (its voters and learners), and validates changes to it.
 
-Owns: the configuration in force (the newest in the log, committed or not: Ongaro's dissertation,
+Owns: the active configuration (the newest in the log, committed or not: Ongaro's dissertation,
 4.1), reverting when the log is truncated, and the rule that one change differs in one replica. It
 does no I/O.
 
@@ -16,7 +16,7 @@ from quorepo.internal.v1 import log_pb2
 
 
 class _Logged(NamedTuple):
-    """A configuration, and the index from which it is in force."""
+    """A configuration, and the index from which it is in effect."""
 
     log_index: int
     configuration: log_pb2.Configuration
@@ -40,7 +40,7 @@ class ConfigurationHistory:
         return self._known[-1].log_index
 
     def append(self, index: int, configuration: log_pb2.Configuration) -> None:
-        """Records a configuration entry that was appended to the log. It takes effect at once."""
+        """Records a configuration entry that was appended to the log, and is now in effect."""
         assert index > self.current_index, (index, self.current_index)
         self._known.append(_Logged(index, configuration))
 

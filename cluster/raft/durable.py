@@ -63,7 +63,7 @@ def fatal_on_os_error(action: str, path: Path) -> Iterator[None]:
 
 
 def write_fully(descriptor: int, data: bytes, offset: int) -> None:
-    """Writes all of `data` at `offset`; one system call unless the kernel takes less at once."""
+    """Writes all of `data` at `offset`; one system call unless the kernel writes only a part."""
     rest = memoryview(data)
     while rest:
         try:

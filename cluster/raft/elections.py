@@ -4,7 +4,7 @@ Owns the election deadline and the votes of this replica's campaign. pysyncobj s
 itself.
 
 Safety rests on two rules: a replica gives one durable vote per term, and a candidate counts
-distinct voters of the configuration in force (Raft 5.2, 5.4.1). Pre-vote, sticking to a leader and
+distinct voters of the active configuration (Raft 5.2, 5.4.1). Pre-vote, sticking to a leader and
 fast failover only decide when a replica asks for votes.
 """
 
@@ -31,8 +31,9 @@ log = logging.getLogger(__name__)
 
 # A follower that lost its connection to the leader asks for votes early. It waits for one more
 # heartbeat, in case only its own side of the connection broke, and then for a random time, because
-# all survivors notice at once. The next attempts are early too, so that a split vote does not cost
-# a full timeout. After those the normal timeouts apply, because the network may just be slow.
+# all survivors notice simultaneously. The next attempts are early too, so that a split vote does
+# not cost a full timeout. After those the normal timeouts apply, because the network may just be
+# slow.
 _FAST_FAILOVER_HEARTBEATS = 1.2
 _FAST_FAILOVER_JITTER_S = 0.15
 _FAST_ATTEMPTS_MAX = 4
@@ -296,7 +297,7 @@ class Elections:
     def on_vote_granted(self, node: Node, message: VoteGranted) -> None:
         """Counts a peer's vote for this candidate, which becomes leader once it has a majority.
 
-        It counts distinct voters of the configuration in force, whereas pysyncobj counts answers.
+        It counts distinct voters of the active configuration, whereas pysyncobj counts answers.
         """
         engine = self._engine
         self._promises.note_term_of(node, message["term"])

@@ -358,7 +358,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.log.last_term
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Hands committed entries to apply. pysyncobj may reapply a failing entry for ever (S5)."""
+        """Hands committed entries to apply. pysyncobj may reapply a failing entry forever (S5)."""
         self.hooks.submit_committed()
         return False
 

@@ -357,7 +357,9 @@ class RaftGroup:
         self._hand_over()
 
     def _hand_over(self) -> None:
-        """Ends a turn: hands over the durable entries, and finds when the next turn is due."""
+        """Finishes an iteration of the Raft loop: submits the durable entries for apply, and
+        computes when the next iteration is due.
+        """
         self.commands.submit_committed()
         self._more_due_at = self._find_due()
         self._set_due()

@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 # Indexes change with every step, so the published status may lag by this long. Changes of the
-# leader, the connections and the members are published at once.
+# leader, the connections and the members are published immediately.
 _STATUS_INTERVAL_S = 0.02
 
 
@@ -181,7 +181,7 @@ class RaftHost:
         for raft in self._groups.values():
             if raft.has_read_work:
                 raft.serve_reads(now)
-        # Followers write what they are sent while this node's own write is under way
+        # Followers write what they are sent while this node's own write is in progress
         # (dissertation, 10.2.1).
         self._flush()
         failpoint("raft.step.before_sync")
@@ -309,9 +309,9 @@ class RaftHost:
         """Proposes a new set of voters and learners for a Raft group; fails with "not-leader"
         unless this node leads it. Thread-safe.
 
-        "denied" unless it differs from the one in force in exactly one replica, no other change
-        is under way, the leader keeps its vote, a new replica comes as a learner, and one that gets
-        the vote has caught up. The reason is in this node's log.
+        "denied" unless it differs from the one in effect in exactly one replica, no other change
+        is in progress, the leader keeps its vote, a new replica comes as a learner, and one that
+        gets the vote has caught up. The reason is in this node's log.
         """
         payload = configuration.SerializeToString(deterministic=True)
         return self._submit(group, payload, timeout_s, configuration=True)

@@ -61,7 +61,7 @@ class Entry:
 class GroupStart:
     """The applied log position and the configurations with which a Raft group starts up."""
 
-    founding: log_pb2.Configuration  # same on all replicas, in force until the log says otherwise
+    founding: log_pb2.Configuration  # same on all replicas, in effect until the log says otherwise
     applied_index: int  # what the state machine holds durably; 0 for a new one
     applied_term: int
     applied_configuration: log_pb2.Configuration | None  # newest one at or below applied_index

@@ -54,8 +54,8 @@ _EMPTY = LogIndex()  # what a group without entries looks like; never changed
 _AHEAD_BYTES_MAX = 256 * 1024  # zeros that SegmentWriter adds at the end of a segment
 
 _OPEN_SEGMENTS_MAX = 8  # files that SegmentReader keeps open
-_RUN_BYTES_MAX = 1024 * 1024  # read at once
-_RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that are read at once
+_RUN_BYTES_MAX = 1024 * 1024  # per read call
+_RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that are read together
 
 
 def index_of(entry: LogEntry) -> int:
@@ -384,7 +384,7 @@ class Journal:
     def _add(
         self, kind: Kind, group: int, index: int, term: int, data: bytes, log: LogIndex
     ) -> EntryLocation:
-        """Queues a record for the next sync; returns where it will stand."""
+        """Queues a record for the next sync; returns the location that it will have."""
         location = self._writer.queue(kind, group, index, term, data)
         self._unsynced[group] = log
         return location

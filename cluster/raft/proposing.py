@@ -434,7 +434,7 @@ class Commands:
         self._refuse_overtaken(term)
 
     def _term_of(self, index: int) -> int:
-        """The term of an entry that was handed over in this process."""
+        """The term of an entry that this process has submitted for apply."""
         return self._terms[bisect.bisect_right(self._terms, (index, 1 << 64)) - 1].term
 
     def _refuse_overtaken(self, term: int) -> None:

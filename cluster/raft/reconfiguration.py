@@ -1,7 +1,7 @@
 """Applies changes to a group's Raft configuration, and refuses unsafe changes.
 
 Owns pysyncobj's sets of nodes, and fills them from the newest configuration in the log. pysyncobj
-itself uses applied entries and allows several changes at once (defect S3).
+itself uses applied entries and allows concurrent changes (defect S3).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quorepo.storage.errors import FatalError
 _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts
 
 # A removed replica gets the log for at most this long, until it has the entry that removes it.
-# Without that entry it would ask for votes for ever.
+# Without that entry it would ask for votes forever.
 _LEAVING_TIMEOUT_S = 5.0
 
 # A learner may become a voter when it lacks no more entries than this: it is counted from then on.
@@ -44,8 +44,8 @@ class Membership:
         self._engine = engine
         self._replication = replication
         self._leaving: dict[Node, LeavingReplica] = {}
-        self._replicas: dict[Node, log_pb2.Replica] = {}  # of the configuration in force
-        self.configuration_version = 0  # counts changes of what is in force
+        self._replicas: dict[Node, log_pb2.Replica] = {}  # of the active configuration
+        self.configuration_version = 0  # counts changes of what is in effect
         self._read_unapplied()
         self.adopt_configuration()
 
@@ -90,7 +90,7 @@ class Membership:
         self._set_followers()
 
     def _set_followers(self) -> None:
-        """Has the log sent to the current replicas and to those that are leaving."""
+        """Makes the current replicas, and those being removed, the targets of replication."""
         for node in self._replicas:
             self._leaving.pop(node, None)
         self._replication.set_followers(

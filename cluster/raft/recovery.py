@@ -72,7 +72,7 @@ class Recovered:
 
 @dataclasses.dataclass(slots=True)
 class _Tail:
-    """The valid part of the journal's last file, which is kept when a torn write is cut off."""
+    """The valid part of the journal's last file, which is kept when a torn write is truncated."""
 
     data: bytes
     header: SegmentHeader

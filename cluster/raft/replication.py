@@ -7,7 +7,7 @@ follower refuses the next heartbeat at the latest. A reply states only what was 
 follower in this term, so late and repeated replies do no harm (defects S1, S4, S6).
 
 A new commit index travels with the next entries. If there are none, a follower with a waiting
-request gets it at once, and the others a moment later: an extra message and reply for each
+request gets it immediately, and the others a moment later: an extra message and reply for each
 follower would be half the cost of a small write.
 """
 

@@ -6,7 +6,7 @@ log and vote, and no new start shows that (cluster/disk/DESIGN.md). A reverted l
 other entries under indexes that it has used in its term, so that index and term no longer identify
 an entry. Therefore messages name entries with a checksum.
 
-Peers only report facts, and a replica judges itself. It was reverted if:
+Peers only report facts, and a replica checks itself. It was reverted if:
 
 - a peer has an entry of a term that this process led, and this process has not written it;
 - it has less than it promised to a peer (cluster/raft/promises.py).

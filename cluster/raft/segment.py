@@ -28,9 +28,9 @@ synced before it began. So
    batch (the file ends too early, or has zeros from a page on); after a power cut any of its
    sectors may be missing, and what never reached the disk reads as zeros, in a file that grew and
    in one that had zeros there. So a batch that ends too early, or that has a sector of zeros at or
-   behind the first broken record, is torn and cut there: its fdatasync did not return, nothing in
-   it was acknowledged. A broken BATCH record is one of whose own sectors is missing. A batch that
-   is complete, has no such hole and still does not pass is damage: refuse.
+   behind the first broken record, is torn and truncated there: its fdatasync did not return,
+   nothing in it was acknowledged. A broken BATCH record is one of whose own sectors is missing. A
+   batch that is complete, has no such hole and still does not pass is damage: refuse.
 
 This takes it that a disk writes a sector of 512 bytes whole or not at all, and that a process that
 is killed in a write leaves whole pages of it. (The kernel looks for a signal between pages.)
@@ -38,9 +38,9 @@ is killed in a write leaves whole pages of it. (The kernel looks for a signal be
 What remains undetected: a tail that was acknowledged and later vanished in just the shape of a
 tear. The state machine's applied index (checked by the engine) catches it once the entries were
 applied. And a file system that shows old blocks instead of zeros after a power cut (ext4
-data=writeback) gets a refusal where a cut would do: safe, and an operator's business. Rejected:
-cutting at the first bad record wherever it is (silently forgets acknowledged entries), and
-refusing everything that no crash of a process alone can leave (a power cut of all nodes would
+data=writeback) gets a refusal where truncation would do: safe, and an operator's business.
+Rejected: truncating at the first bad record wherever it is (silently forgets acknowledged entries),
+and refusing everything that no crash of a process alone can leave (a power cut of all nodes would
 leave a cluster that does not start).
 """
 

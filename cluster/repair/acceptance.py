@@ -75,7 +75,7 @@ class SalvagedState:
     losses: list[Loss]
     fixes: list[Change]
     outcome: Outcome
-    is_needed: bool = True  # otherwise the state is sound and confirmed
+    is_needed: bool = True  # otherwise the state is healthy and confirmed
     repository_paths: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by id
 
     def describe(self, names_max: int | None = None) -> list[str]:
@@ -99,8 +99,8 @@ def salvaged_states(data_dir: Path) -> Iterator[list[SalvagedState]]:
     """Yields a salvaged copy of each of a stopped node's states that is damaged or that no majority
     has confirmed, and deletes the unused copies after the `with` block.
 
-    Raises DamagedState if a state cannot be saved, and FailingEntry if the journal fails on a sound
-    one; also FatalError, OSError, sqlite3.Error.
+    Raises DamagedState if a state cannot be saved, and FailingEntry if the journal fails on a
+    healthy one; also FatalError, OSError, sqlite3.Error.
     """
     drafts = []
     with contextlib.ExitStack() as stack:
@@ -143,7 +143,9 @@ def accept(data_dir: Path, drafts: Sequence[SalvagedState]) -> Path:
 
 
 def _draft(layout: GroupLayout, path: Path, journal: Journal) -> SalvagedState | None:
-    """Writes a group's draft to `path`. Returns None if the group has no state."""
+    """Writes a salvaged copy of a group's state to `path`. Returns None if the group
+    has no state.
+    """
     if (generation := current_generation(layout)) is None:
         return None
     source = state_path(layout, generation)
@@ -186,7 +188,7 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> SalvagedState |
 
 
 def _with_spare_paths(draft: SalvagedState, drafts: Sequence[SalvagedState]) -> SalvagedState:
-    """Gives each living repository a path, if the draft is a directory's that has lost paths."""
+    """Gives each live repository a path, if `draft` is a salvaged directory that has lost paths."""
     has_lost_paths = any(loss.is_in("paths") for loss in draft.losses)
     if draft.layout.group != GROUP_DIRECTORY or not has_lost_paths:
         return draft
@@ -248,8 +250,9 @@ def _has_lost_position(
 def _restore_position(
     state: sqlite3.Connection, group: int, head: Head | None, journal: Journal
 ) -> None:
-    """Sets the position to the entry that the sums name. With a wrong one, entries would be
-    skipped or applied twice."""
+    """Sets the state's applied position to the log entry that its checksums name. With a wrong one,
+    entries would be skipped or applied twice.
+    """
     entries = _read(journal, group, head.applied_index, head.applied_index) if head else []
     if not entries:
         raise DamagedState("it does not say which log entries it has applied")
@@ -266,7 +269,7 @@ def _restore_position(
 def _try_journal(state: sqlite3.Connection, journal: Journal, *, is_sound: bool) -> Outcome:
     """Applies the entries that a start would, and rolls them back.
 
-    Raises DamagedState, FatalError, and for a sound state FailingEntry.
+    Raises DamagedState, FatalError, and for a healthy state FailingEntry.
     """
     position = load_position(state)
     group, index = position.group, position.applied_index

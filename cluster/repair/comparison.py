@@ -91,7 +91,7 @@ class Comparisons:
         self._replica.differs_from = opponents
 
     def _totals_back_to(self, peers: Sequence[Peer]) -> Totals:
-        """Returns this replica's totals back to the oldest index that a peer reports.
+        """Returns this replica's state checksums back to the oldest index that a peer reports.
 
         To copy all of them every second would be a large part of an idle node's work.
         """
@@ -111,6 +111,8 @@ class Comparisons:
 
 
 def _awaits_confirmation(store: StateStore) -> bool:
-    """Returns whether a state has new sums, or is a copy that does not count as a witness yet."""
+    """Returns whether a state has new checksums, or is a copy that does not yet count in
+    comparisons.
+    """
     is_copy = store.trust == Trust.CONFIRMED and store.origin is not None
     return store.trust == Trust.UNCONFIRMED or is_copy

@@ -4,7 +4,7 @@ Apply relies on rules that hold in every state that it has made, such as that no
 history is newer than its repository. Lost and wrong rows break them. Apply itself must not
 tolerate that, because its results are the same on all replicas and in all releases.
 
-No fix changes a sound state. Where there is a choice, a fix keeps data and denies access.
+No fix changes a healthy state. Where there is a choice, a fix keeps data and denies access.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iter
 
 def _range_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
     """Yields the fixes for numbers that do not fit the unsigned fields of messages."""
-    # An entry raises an epoch by at most one, so no check that is under way has seen this one.
+    # An entry raises an epoch by at most one, so no check that is in progress has seen this one.
     unused_epoch = "(SELECT applied_index + 1 FROM position)"
     values = dict.fromkeys(_SIZES, "0") | dict.fromkeys(_EPOCHS, unused_epoch)
     for table, types in columns.items():

@@ -111,7 +111,7 @@ def _strays(
 
 
 def _was_removed(state: sqlite3.Connection, repository_id: str, digest: bytes) -> bool:
-    """Returns whether a merge or prune took the pack. A crash may have left its file behind."""
+    """Returns whether a merge or prune removed the pack. A crash may have left its file behind."""
     query = "SELECT 1 FROM removed_packs WHERE repository_id = ? AND digest = ?"
     return bool(state.execute(query, (repository_id, digest)).fetchall())
 

@@ -4,7 +4,7 @@ repair cannot help.
 Pure.
 
 Each step either ends the trouble, or leads to another step. The steps that give something up come
-last, and only when all voters answer, because an absent one may have the sound state.
+last, and only when all voters answer, because an absent one may have the healthy state.
 """
 
 from __future__ import annotations
@@ -60,13 +60,13 @@ def next_step(states: States, voters: Collection[str]) -> Step:
 
 
 def _without_sums(states: States, voters: Collection[str]) -> list[str]:
-    """Returns the voters that cannot show that their states are sound."""
+    """Returns the voters that cannot show that their states are healthy."""
     return [name for name, state in states.items() if name in voters and not state.sums_version]
 
 
 def _will_be_source(state: core_pb2.CoreState) -> bool:
     """Returns whether others can copy an undamaged state without the operator's help."""
-    # A state that cannot catch up is too old to be a source, however sound it is.
+    # A state that cannot catch up is too old to be a source, however healthy it is.
     return not state.snapshot_error and (is_healthy(state) or state.accepted)
 
 

@@ -34,7 +34,7 @@ class Damage(msgspec.Struct):
     generation: int  # of the state file; the damage ends with it
     finding: str
     outvoted_by: list[str] = []  # the majority that has other rows; empty: a check failed
-    is_staged: bool = False  # snapshot.tmp has a sound snapshot, which the next start installs
+    is_staged: bool = False  # snapshot.tmp has a healthy snapshot, which the next start installs
     applied_index: int = 0  # this and the next field are set just before the switch
     differing_refs: int = 0
 

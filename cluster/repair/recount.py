@@ -1,7 +1,7 @@
 """Finds out whether the checksums, not the rows, are wrong: all voters rehash their rows at one log
 index (a recount).
 
-A damaged replica that finds no sound peer leads the recount, in three steps:
+A damaged replica that finds no healthy peer leads the recount, in three steps:
 
     HALT     each stops apply, and answers with its applied index
     HASH     each hashes its rows as of the highest of those indexes, and continues
@@ -136,7 +136,7 @@ class Recounts:
         replica = self._replica
         try:
             await asyncio.to_thread(replica.apply.halt, replica.group, "recount")
-        finally:  # not before, or a thread that starts late would halt apply for ever
+        finally:  # not before, or a thread that starts late would halt apply forever
             self._continue_after(_HALTED_S_MAX)
         return replica.store.applied_index
 

@@ -5,7 +5,7 @@ Invariant: the snapshot is at least as new as the damaged state, so nothing that
 applied is lost. Members repair one at a time, because each stops serving meanwhile. If a repair
 fails, the replica serves again unless it was outvoted, since it cannot tell its wrong rows then.
 
-Without a sound peer nothing is replaced. The fault may then be in the sums, which `recount.py`
+Without a healthy peer nothing is replaced. The fault may then be in the sums, which `recount.py`
 finds out. `switch.py` installs the staged snapshot at the next start.
 """
 
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 # First the other members hear of the damage, and those with the same false alarm notice theirs.
 _ANNOUNCE_S = 3.0
 _CATCH_UP_S = 0.2  # for a follower to apply what this replica has
-_STALLED_S = 15.0  # without progress, a sound peer that is behind counts as absent
+_STALLED_S = 15.0  # without progress, a healthy peer that is behind counts as absent
 _RETRY_S_MIN = 2.0
 _RETRY_S_MAX = 300.0
 _RECOUNT_S_MIN = 15.0
@@ -80,7 +80,7 @@ class Repairer:
         # Both kinds of attempt interrupt the service.
         self._repairs = _Backoff(_RETRY_S_MIN, _RETRY_S_MAX)
         self._recounting = _Backoff(_RECOUNT_S_MIN, _RECOUNT_S_MAX)
-        self._sound_index = 0  # of the most advanced sound peer
+        self._sound_index = 0  # of the most advanced healthy peer
         self._advanced_at = 0.0
 
     async def step(self) -> None:
@@ -111,7 +111,7 @@ class Repairer:
                 await self._repair(sources)
 
     def _is_catching_up(self, sound: Sequence[Peer]) -> bool:
-        """Returns whether a sound peer has advanced recently. One that needs a snapshot gets none
+        """Returns whether a healthy peer has advanced recently. One that needs a snapshot gets none
         from damaged replicas, and must not keep them from settling a false alarm."""
         if not sound:
             return False
@@ -123,7 +123,9 @@ class Repairer:
         return time.monotonic() < max(self._advanced_at, self._replica.damaged_at) + _STALLED_S
 
     async def _take_turn(self) -> bool:
-        """Announces the repair, and then looks for another. Of two at once, one sees the other."""
+        """Announces the repair, and then checks that no peer is repairing. Of two concurrent
+        attempts, at least one sees the other.
+        """
         self._replica.is_repairing = True
         if not self._peers.is_any_repairing(await self._peers.ask()):
             return True

@@ -75,7 +75,7 @@ class Replica:
         self.record = read_record(self.layout)
         self.damaged_at = time.monotonic()
         self.differs_from: list[str] = []  # voters with other rows, while no majority decides
-        self.lacks_source = False  # it is damaged, and no sound peer answers
+        self.lacks_source = False  # it is damaged, and no healthy peer answers
         self.repair_error = ""  # of the last attempt
         self.is_repairing = False
         self.is_in_service = True
@@ -220,7 +220,9 @@ class Replica:
         return report
 
     def _newest_totals(self) -> list[tuple[int, bytes]]:
-        """Returns the last few totals, and the last one at an index where all replicas have one."""
+        """Returns the last few state checksums, and the last one at an index where all replicas
+        have one.
+        """
         recent = self.store.totals(BATCH_ENTRIES_MAX)
         common = (one for one in reversed(recent) if one[0] % BATCH_ENTRIES_MAX == 0)
         return [*itertools.islice(common, 1), *recent[-_NEWEST_TOTALS:]]

@@ -1,6 +1,6 @@
 """Copies the readable rows of a damaged state into a new file, and finds out what is lost.
 
-No index is read, and the sums only guide and judge the copy, so damage to either loses no row.
+No index is read, and the sums only guide and verify the copy, so damage to either loses no row.
 All functions block.
 """
 
@@ -94,7 +94,7 @@ class Salvage:
         damaged.execute("PRAGMA writable_schema=ON")
         damaged.text_factory = lambda text: text.decode(errors="replace")
         self.head: Head | None = None
-        with contextlib.suppress(DamagedState, *UNREADABLE):  # then the ranges judge the rows
+        with contextlib.suppress(DamagedState, *UNREADABLE):  # then the ranges verify the rows
             self.head = read_head(damaged)
 
     def copy(self, group: int) -> None:

@@ -141,7 +141,7 @@ class StateScrub:
 
 
 def _connect(store: StateStore) -> sqlite3.Connection:
-    """Opens a state for a pass, and checks that it has all that the core has applied. Blocks."""
+    """Opens a state for a scrub, and checks that it has all that the core has applied. Blocks."""
     connection = connect_reader(store.path, _BUSY_TIMEOUT_S)
     try:
         check_applied(connection, store.applied_index)

@@ -82,7 +82,7 @@ def compare(node: str, states: States, voters: Collection[str]) -> Comparison:
 
 
 def _comparable_peers(node: str, states: States) -> States:
-    """Returns the other undamaged states whose totals mean the same as those on `node`."""
+    """Returns the other undamaged states whose checksums are comparable with those on `node`."""
     if not states[node].totals:
         return {}
     return {

@@ -79,7 +79,7 @@ class RepairWithoutRaft:
         self._on_fatal = on_fatal
 
         self._records = {group: read_record(layout) for group, layout in layouts.items()}
-        self._stores: dict[int, StateStore] = {}  # of the other groups, if they are sound
+        self._stores: dict[int, StateStore] = {}  # of the other groups, if they are healthy
         self._progress = core_pb2.CoreState()
 
     def describe(self) -> list[core_pb2.CoreState]:
@@ -149,7 +149,7 @@ class RepairWithoutRaft:
     async def _open_exchange(
         self, server: PeerServer, stack: contextlib.AsyncExitStack
     ) -> SnapshotDownload:
-        """Serves this node's packs and sound states, and returns what downloads those of others."""
+        """Serves this node's packs and healthy states, and returns a downloader for the peers'."""
         layouts, metrics, limits = self._layouts, self._metrics, PackLimits()
         links = PeerLinks(self._clients, lambda node: False)
         files = FileThreads(limits.threads, self._on_fatal)

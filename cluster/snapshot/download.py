@@ -283,7 +283,7 @@ class SnapshotDownload:
 
     @contextlib.asynccontextmanager
     async def _kept(self, source: PeerAddress, manifest: peer_pb2.SnapshotManifest) -> Any:
-        """Tells the source from time to time that its copy, and its log, are still needed."""
+        """Periodically notifies the sending peer that its snapshot and its log are still needed."""
 
         async def notify_sender() -> None:
             request = peer_pb2.ReadSnapshotRequest(
@@ -309,7 +309,7 @@ class SnapshotDownload:
 
 
 async def _run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Runs coroutines side by side. The first error cancels the others."""
+    """Runs coroutines concurrently. The first error cancels the others."""
     workers = [asyncio.create_task(one) for one in work]
     try:
         await asyncio.gather(*workers)

@@ -9,7 +9,7 @@ A group switches in this order, so that no other work interferes:
     apply     pause             the batch in hand ends, what is queued is forgotten
     here      activate          packs, then the next generation of the state
     apply     resume            with the new state
-    engine    finish_install    the log restarts after the snapshot; the leader is told
+    engine    finish_install    the log restarts after the snapshot; the leader is notified
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class SnapshotReceiver(SnapshotDownload):
         self._running: dict[int, asyncio.Task[None]] = {}
         self._switches: set[asyncio.Task[bool]] = set()
         self._host = host
-        # A damaged replica ignores the leader's offers, because only a sound peer may repair it.
+        # A damaged replica ignores the leader's offers, because only a healthy peer may repair it.
         self._is_damaged = is_damaged
 
     def offered(

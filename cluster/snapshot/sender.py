@@ -1,8 +1,8 @@
 """Makes and serves copies of this node's states for replicas that need a snapshot.
 
 Owns: making a copy (SQLite's own, so that its bytes may be hashed and sent), keeping it while a
-replica pulls it, and for how long. As long as a copy is kept, this node's log is not cut behind it
-(`pinned_index`), so a replica that installs it finds the rest of the log here. A copy is kept in
+replica pulls it, and for how long. As long as a copy is kept, this node's log is not compacted past
+it (`pinned_index`), so a replica that installs it finds the rest of the log here. A copy is kept in
 groups/<group>/snapshot.out and does not survive the process.
 """
 

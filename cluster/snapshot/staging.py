@@ -10,7 +10,7 @@ Packs are staged in quarantine like any others, and are found there after a rest
 
 The order of the switch: SWITCH, packs into their repositories, the state file as the next
 generation (generations.py), then the journal restarts after the snapshot (the engine does), then
-the folder is removed. A crash before the new generation is in force leaves the old state and the
+the folder is removed. A crash before the new generation is in effect leaves the old state and the
 old log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves the
 new state and a log that may not reach it; `finish_interrupted` restarts the log, before the engine
 looks at it. Blocking code.
@@ -166,7 +166,7 @@ class StagedSnapshot:
         """Opens the received database. Raises InvalidArgument if this program cannot use it.
 
         A newer one stays staged, so that it is not fetched again and again while it waits for the
-        newer program. Once in force it would keep this node from starting.
+        newer program. Once in effect it would keep this node from starting.
         """
         connection = connect_reader(self.database, _BUSY_TIMEOUT_S)
         try:
@@ -260,7 +260,8 @@ def finish_interrupted(layout: GroupLayout, store: StateStore, journal: Journal)
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     if store.applied_index < manifest.index:
-        # The old state is in force and the old log goes with it. A half-installed database is gone.
+        # The old state is in effect and the old log goes with it. A half-installed database is
+        # gone.
         failpoint("snapshot.recover.before_forget")
         if (_folder(layout) / "database.sqlite3").exists():
             record.unlink()
