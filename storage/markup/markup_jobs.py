@@ -50,7 +50,8 @@ class Excerpt(Struct):
 
 
 class HighlightExcerpts(Query[list[dict[int, str]]]):
-    """The job that returns the HTML of each excerpt's lines, until time or space runs out.
+    """The worker job that highlights the syntax of selected lines of several files, as for a diff,
+    within a time and a size limit.
 
     It reads each file from its start, because an excerpt may begin inside a string or a comment.
     It omits the lines that differ from the file's, such as truncated ones.

@@ -1,4 +1,5 @@
-"""Adds to a document's HTML what GitHub adds after its parser: anchors, alerts and themes.
+"""Post-processes rendered Markdown as GitHub does: adds heading anchors, alert boxes, and support
+for light and dark themes.
 
 Its output is not safe yet: the sanitiser follows.
 """
@@ -34,9 +35,9 @@ _DEPTH_MAX = 500
 
 
 def rewritten(parsed: str) -> tuple[str, set[str]]:
-    """Adds anchors, alerts and task lists to the parser's HTML; returns the new HTML and the names
-    of its anchors. Raises ValueError for HTML that is nested too deeply, or has a character
-    reference with thousands of digits.
+    """Adds heading anchors, alert boxes and task lists to the Markdown parser's HTML; returns the
+    new HTML and the names of its anchors. Raises ValueError for HTML that is nested too deeply, or
+    has a character reference with thousands of digits.
     """
     parsed = _TASK.sub(_task, _ALERT.sub(_alert, parsed))
     rewriter = _Rewriter()

@@ -113,7 +113,8 @@ def stalled() -> list[str]:
 
 
 def call_external[T](subject: str | Path, function: Callable[[], T]) -> asyncio.Future[T]:
-    """Starts `function` in a thread. Raises Unavailable if no thread can start.
+    """Starts `function`, which may hang on the external resource `subject`, in a thread, and
+    returns its future. Raises Unavailable if no thread can start.
 
     A cancel frees no thread, so requests and callers with a timeout must use `ExternalCall`.
     """
@@ -145,7 +146,9 @@ def read_external[T](path: Path, read: Callable[[], T]) -> T:
 
 
 class ExternalCall[T]:
-    """A function that runs at most once at a time. The callers of one event loop share each run."""
+    """Runs a blocking function that may hang, such as a DNS lookup, in a thread, with at most one
+    call in flight. The callers of one event loop share each run.
+    """
 
     def __init__(self, subject: str, function: Callable[[], T]) -> None:
         """Clients may see `subject`, so it names a setting and no path."""
@@ -155,14 +158,17 @@ class ExternalCall[T]:
         self._began = 0.0
 
     def start(self) -> asyncio.Future[T]:
-        """Starts the function unless it is running. Raises as `call_external`."""
+        """Starts the blocking function in a thread unless it is already running, and returns the
+        future of that call. Raises as `call_external`.
+        """
         if self._running is None or self._running.done():
             self._running = call_external(self._subject, self._function)
             self._began = time.monotonic()
         return self._running
 
     async def run(self, timeout_s: float | None = None) -> T:
-        """Returns the function's result, or raises its error.
+        """Starts the blocking function in a thread, or joins its running call, and returns its
+        result or raises its error.
 
         Raises Unavailable once the run has lasted `timeout_s`, so later callers do not wait at all.
         """

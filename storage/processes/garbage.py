@@ -1,4 +1,4 @@
-"""Tunes the garbage collector for processes that import much, or that run for long.
+"""Tunes the garbage collector for processes that import many modules or are long-lived.
 
 By default Python looks for cycles after 700 new objects, sometimes scans all objects, and scans
 them several times at the exit. With all of quorepo imported, a full scan stops the process for
@@ -26,13 +26,14 @@ def reduce_gc_frequency() -> None:
 
 
 def freeze_imports() -> None:
-    """Exempts all present objects from collections, because they live as long as the process.
-    Called once, when everything is imported."""
+    """Exempts all existing objects from garbage collection, because they live as long as the
+    process. Called once, when everything is imported.
+    """
     gc.freeze()
 
 
 def release_memory() -> None:
-    """Frees all cycles, and returns free heap to the system."""
+    """Collects all reference cycles, and returns free heap memory to the operating system."""
     import ctypes  # here, because every command imports this module
 
     gc.collect()
@@ -41,7 +42,8 @@ def release_memory() -> None:
 
 
 def collect_regularly() -> None:
-    """Calls `release_memory` periodically. Never returns.
+    """Periodically runs the garbage collector and returns free heap memory to the operating system.
+    Never returns.
 
     Python starts a collection by the number of new objects, whatever their size. But one traceback
     can hold the buffers of a download, or the mapping of a deleted pack.

@@ -80,11 +80,13 @@ class HangDetector:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a watched thread has not run for ten seconds, which is too early for a kill."""
+        """Whether a watched thread has not run for ten seconds: the process is suspect, though that
+        is too short to kill it as hung.
+        """
         return max(self._stalled.values(), default=0) >= _SUSPECT_CHECKS
 
     def watch(self, thread_id: int, name: str) -> None:
-        """Watches a thread in addition to the main thread."""
+        """Checks another thread of the child process for hangs, in addition to its main thread."""
         self._watched.setdefault(thread_id, name)
 
     def check(self, *, missed_heartbeat: bool = False) -> str | None:
@@ -164,7 +166,9 @@ def waits_for_file_lock(pid: int) -> bool:
 
 
 def has_busy_child(pid: int) -> bool:
-    """Returns whether a child of a process's main thread computes, or waits for a CPU or a disk."""
+    """Returns whether any child process of `pid`'s main thread is running, or is waiting for a CPU
+    or a disk.
+    """
     with contextlib.suppress(OSError):
         children = _read(f"/proc/{pid}/task/{pid}/children").split()
         threads = [one for child in children for one in _read_threads(int(child), None).values()]
@@ -174,7 +178,9 @@ def has_busy_child(pid: int) -> bool:
 
 @contextlib.asynccontextmanager
 async def answer_timeout() -> AsyncIterator[None]:
-    """Raises TimeoutError if the block takes a minute, not counting a pause of the machine."""
+    """Raises TimeoutError if the `with` block takes a minute, not counting time during which the
+    machine was suspended.
+    """
 
     async def expire() -> None:
         for _ in range(_STALLED_CHECKS_MAX):

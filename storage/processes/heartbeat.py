@@ -41,7 +41,9 @@ def connect_heartbeat() -> None:
 
 
 def disconnect_heartbeat() -> None:
-    """Closes the supervisor's pipe in a fork of the watched process."""
+    """Closes the inherited heartbeat pipe to the supervisor; for a child that was forked from a
+    supervised process.
+    """
     faulthandler.unregister(STACKS_SIGNAL)
     while _pipes:
         os.close(_pipes.pop())
@@ -55,7 +57,7 @@ def register_stack_dump(descriptor: int) -> None:
 
 
 def beat() -> None:
-    """Sends one heartbeat."""
+    """Sends one heartbeat to the supervisor, which shows that this process is not hung."""
     _send(BEAT)
 
 

@@ -84,7 +84,7 @@ def reset_logged_request(token: contextvars.Token[LoggedRequest | None]) -> None
 
 
 def get_logged_request() -> LoggedRequest | None:
-    """Returns the request that this task works for, or None."""
+    """Returns the request whose id appears in this task's log lines, or None."""
     return _work.get()
 
 
@@ -302,8 +302,8 @@ def _calm_lost_caller(record: logging.LogRecord) -> bool:
 
 
 def level_of_workers() -> LogLevel:
-    """Returns the log level of processes started for a job: this process's level, without routine
-    lines.
+    """Returns the log level for worker processes: this process's level, but `warning` in place of
+    `info`.
     """
     threshold = logging.getLogger(_OURS).getEffectiveLevel()
     if threshold <= logging.DEBUG:

@@ -61,7 +61,9 @@ def threads_max(pid: int | None = None, root: Path = _ROOT) -> int:
 
 
 def is_unlimited_pod(root: Path = _ROOT) -> bool:
-    """Returns whether this is a Kubernetes pod without limits, which sees all of a shared host."""
+    """Returns whether this process runs in a Kubernetes pod without CPU or memory limits, and so
+    sees all resources of a shared host.
+    """
     is_pod = "KUBERNETES_SERVICE_HOST" in os.environ
     return is_pod and not (_cpu_quotas(root) or _memory_limits(root))
 

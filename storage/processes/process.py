@@ -79,7 +79,8 @@ def raise_oom_score() -> None:
 
 
 def run_process(name: str, main: Callable[[], int | None]) -> int:
-    """Runs `main` and turns what ends it into an exit code and a last line on standard error.
+    """Runs a process's `main`, and converts its result or a known error into an exit code, with a
+    message on standard error for an error.
 
     Returns:
         What `main` returned (None is 0), 78 for a wrong configuration or an address in use, the
@@ -160,7 +161,8 @@ def restart_other_processes() -> None:
 
 
 def report_io_error(error: BaseException) -> None:
-    """Tells the supervisor if `error` ends this process with EXIT_IO_ERROR. Never waits.
+    """Notifies the supervisor if `error` is a fatal disk I/O error (exit code EXIT_IO_ERROR). Never
+    waits.
 
     The supervisor then kills all processes of the node, and logs the error itself.
     """
@@ -175,7 +177,7 @@ def report_io_error(error: BaseException) -> None:
 
 def cause_of(error: BaseException) -> str:
     """Returns a short name for an error's cause: the errno name, the SQLite error name or a
-    QuorepoError's reason; otherwise DAMAGE.
+    QuorepoError's reason, or else `DAMAGE`, which means that the disk returned wrong data.
     """
     if isinstance(error, OSError):
         return errno.errorcode.get(error.errno or 0, type(error).__name__)

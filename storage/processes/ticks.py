@@ -27,5 +27,7 @@ def tick_pause_s(now_s: float, interval_s: float) -> float:
 
 
 async def next_tick(interval_s: float) -> None:
-    """Sleeps between two steps of a periodic task."""
+    """Sleeps for about `interval_s`, aligned so that the periodic tasks of this process wake up
+    together.
+    """
     await asyncio.sleep(tick_pause_s(asyncio.get_running_loop().time() - _PHASE_S, interval_s))

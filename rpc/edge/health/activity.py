@@ -45,7 +45,7 @@ class FrontActivity(Protocol):
         """Returns each front's running requests, and its busiest repositories and users."""
 
     async def cancel(self, request_id: str, admin: str) -> pb.CancelRequestResponse | None:
-        """Cancels a request at the front that has it."""
+        """Cancels a running request for an admin, in whichever front process is serving it."""
 
 
 class ProcessActivity:
@@ -165,7 +165,9 @@ class Activity:
         return answer
 
     async def of_cluster(self, authorization: str) -> pb.GetActivityResponse:
-        """Returns the activity of all nodes. Each other node checks `authorization` itself."""
+        """Returns the running requests and the busiest repositories and users of all nodes. Each
+        other node checks `authorization` itself.
+        """
         others = await self.other_nodes()
         parts = await asyncio.gather(*(self._part_of(node, authorization) for node in others))
         return self._joined([*parts, await self.of_node()], _BUSIEST)
@@ -182,7 +184,7 @@ class Activity:
         )
 
     async def other_nodes(self) -> list[NodeRow]:
-        """Returns the other nodes, according to this node's own state."""
+        """Returns the other nodes that this node's copy of the directory lists."""
         try:
             nodes = await self._states.in_thread(self._states.reader(GROUP_DIRECTORY).nodes)
         except Unavailable:  # no state yet: the node is forming its cluster

@@ -1,4 +1,5 @@
-"""What is wrong with a cluster: what each node serves now, what the next failure costs, what to do.
+"""Assesses a cluster's health: what each node serves now, what would happen if one more node
+failed, and what the operator should do.
 
 One pure function of a status of the cluster. `quorepo cluster health`, `status` and `doctor`, the
 cluster page, /readyz, the metrics and so the alerts all come from here, so that they never differ.

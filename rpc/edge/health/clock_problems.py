@@ -39,7 +39,7 @@ def is_refused(offset_s: float) -> bool:
 
 
 def clock_text(offset_s: float, whose: str = "the other members") -> str:
-    """Formats a clock's offset for people."""
+    """Describes a clock's offset, such as "3.0 minutes behind the clocks of the other members"."""
     for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
         if abs(offset_s) >= 2 * seconds or unit == "seconds":
             break
@@ -72,7 +72,9 @@ def log_time_ahead_s(status: cluster_pb2.GetStatusResponse) -> float:
 
 
 def log_time_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """Yields the problem that the log time is ahead, or that deletion is paused."""
+    """Yields a health problem if the log time is ahead of all clocks, or else if nodes have paused
+    time-based deletion after a clock jump.
+    """
     pauses = {n.name: left_s for n in status.nodes if (left_s := n.condition.deletion_pause_s)}
     if (ahead_s := log_time_ahead_s(status)) > _CLOCK_OFF_S:
         yield Problem(

@@ -87,8 +87,8 @@ class ClusterStatus:
         return list(dict.fromkeys(self._mirror_runner.troubled_paths))
 
     def stuck_webhooks(self) -> list[str]:
-        """Names the webhooks whose deliveries are stuck and need an admin. `take` does not, as the
-        cluster page is for all readers.
+        """Returns the names of the webhooks whose deliveries are stuck and need an admin. The
+        status from `take` omits them, because the cluster page shows it to all readers.
         """
         return self._node_reports.stuck_webhooks()
 

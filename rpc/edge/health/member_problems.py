@@ -89,8 +89,8 @@ def _holders(status: cluster_pb2.GetStatusResponse) -> list[str]:
 
 
 def unfinished_upgrade(status: cluster_pb2.GetStatusResponse) -> Problem | None:
-    """Returns a health problem if nodes were upgraded again before the previous upgrade was
-    finished.
+    """Returns a health problem if nodes refuse writes because they were upgraded again before the
+    cluster's previous upgrade was finished.
     """
     if not (stopped := blocked_by_old_level(status)):
         return None
@@ -218,7 +218,9 @@ def fence_problems(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 def node_problems(
     node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
-    """Yields one node's problems: its jobs, its membership, its disk and its role."""
+    """Yields one node's health problems, such as overdue background jobs, replication lag, an
+    unresolvable host name or a full disk.
+    """
     if node.behind_s > _BEHIND_S_MAX:
         yield Problem(
             Kind.LEARNER_BEHIND,

@@ -85,7 +85,9 @@ class NodeReports:
         self._overdue: list[str] = []
 
     def job(self) -> BackgroundJob:
-        """Returns the job that finds the overdue jobs of all processes of this node."""
+        """Returns the background job that checks which periodic jobs of this node's processes are
+        overdue, for its health report.
+        """
 
         async def step() -> None:
             names = await asyncio.to_thread(overdue_jobs, self._node.data_dir, time.time())
@@ -104,7 +106,9 @@ class NodeReports:
             self.certificates.append(lambda: report)
 
     def add_ssh(self, host_keys: tuple[str, ...], algorithms: Sequence[Sequence[str]]) -> None:
-        """Reports what the SSH server offers: its keys' fingerprints, and lists of algorithms."""
+        """Adds digests of the SSH server's host key fingerprints and algorithms to this node's
+        health report, so that the nodes can be compared.
+        """
         if self._shares_host_keys:
             self._setting_digests[OFFERED_HOST_KEYS] = value_digest(host_keys)
         self._ssh_algorithms_digest = value_digest([sorted(set(names)) for names in algorithms])

@@ -96,7 +96,9 @@ class Readiness:
 
     @property
     def caught_up(self) -> bool:
-        """Whether this node has applied what was committed while it was away."""
+        """Whether a recent check found that this node has applied the log entries that were
+        committed while it was down or partitioned.
+        """
         return self._caught_up and not self.is_check_stale()
 
     def job(self) -> BackgroundJob:
@@ -112,7 +114,9 @@ class Readiness:
         return BackgroundJob("confirm reads", step, _RECHECK_S)
 
     def slow_reads_job(self) -> BackgroundJob:
-        """Returns the job that finds out whether a slow node still answers reads in time."""
+        """Returns the background job that checks, while this node is slow, whether it can still
+        complete a linearizable read within the timeout.
+        """
 
         async def step() -> None:
             if not self._is_slow:
@@ -134,7 +138,9 @@ class Readiness:
         return self._checked_at >= self._leaderless_since + _CUT_OFF_S
 
     def note_services(self, services: Sequence[Service]) -> None:
-        """Records what each member served at the latest health check."""
+        """Records which members served clones and pushes at the latest health check, so that this
+        node's readiness can take the others into account.
+        """
         name = self._node.name
         pushing = {one.node for one in services if one.pushes}
         self.are_others_better = bool(pushing) and name not in pushing
@@ -146,7 +152,9 @@ class Readiness:
         self._alone_checks = self._alone_checks + 1 if is_alone else 0
 
     async def leave(self) -> None:
-        """Reports "not ready" from now on, and sends connected clients back to the balancer."""
+        """Makes this node report "not ready" from now on, as it shuts down, and makes connected
+        clients reconnect through the load balancer.
+        """
         self.is_leaving = True
         await self._shed(wanted=True)
 

@@ -34,12 +34,12 @@ class Service:
 
     @property
     def is_drained(self) -> bool:
-        """Whether it serves only clones because an operator has drained it."""
+        """Whether the node serves clones but no pushes because an operator has drained it."""
         return self.why == _DRAINED
 
     @property
     def may_be_old(self) -> bool:
-        """Whether its clones may lack acknowledged pushes."""
+        """Whether clones from this node may be stale, that is, lack acknowledged pushes."""
         return self.why in (_MAY_BE_OLD, _LEARNER_MAY_BE_OLD)
 
 

@@ -12,7 +12,7 @@ OFFERED_HOST_KEYS = "the set of SSH host keys"  # nodes compare it like a key th
 
 
 def setting_problems(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
-    """Yields a problem for each setting that must agree and does not."""
+    """Yields a health problem for each setting that must be the same on all nodes but differs."""
     keys: dict[str, dict[str, int]] = {}
     for node in nodes:
         for one in node.differing_settings:

@@ -28,7 +28,9 @@ class SlowService:
     is_outdone: bool = False  # at the last health check, only other members took pushes
 
     def note_no_longer_slow(self) -> None:
-        """Records that this node is no longer slow, so other members may now rely on it."""
+        """Resets the observations that decide whether a slow node stays in the load balancer,
+        because this node is no longer slow and other members may now rely on it.
+        """
         self.reads_in_time = False
         self.is_outdone = False
 

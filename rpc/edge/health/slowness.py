@@ -96,7 +96,9 @@ def copy_text(node: cluster_pb2.NodeStatus) -> str:
 def misplaced_leader(
     group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
-    """Yields a problem if the leader is not a preferred node, or is far from the majority."""
+    """Yields a health problem if a group's leader is not one of the configured preferred leaders,
+    or has long round trips to the majority.
+    """
     nodes = {node.name: node for node in status.nodes}
     leader = group.leader
     voters = [replica.node for replica in group.replicas if replica.votes]
@@ -149,7 +151,7 @@ def _fit_to_lead(
 
 
 def round_trips(status: cluster_pb2.GetStatusResponse) -> RoundTrips:
-    """Returns the round trips that the nodes report."""
+    """Returns the round-trip times between nodes in milliseconds, keyed by (node, peer)."""
     return {
         (node.name, link.peer): link.round_trip_ms
         for node in status.nodes

@@ -51,7 +51,9 @@ def answered_marker(config: NodeConfig) -> Path:
 
 
 async def probe_url(url: str, timeout_s: float, resolver: ConfiguredHosts | None = None) -> str:
-    """Requests /healthz below a URL, without credentials. Returns why that failed, or ""."""
+    """Sends a request for `/healthz` below `url`, without credentials. Returns why that failed, or
+    "".
+    """
     try:
         async with asyncio.timeout(timeout_s):
             return await _request(URL(url) / "healthz", resolver or ConfiguredHosts())
@@ -110,7 +112,9 @@ async def _request(url: URL, resolver: ConfiguredHosts) -> str:
 
 
 class UrlProbe:
-    """Tracks whether the advertised URL answers. While it does not, `failure` has the cause."""
+    """Periodically requests this node's advertised HTTP URL, and tracks whether it responds. While
+    it does not, `failure` has the cause.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config

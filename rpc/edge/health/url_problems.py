@@ -25,7 +25,7 @@ class UrlState(enum.StrEnum):
 
 
 def nodes_with_url_down(members: Sequence[cluster_pb2.NodeStatus]) -> set[str]:
-    """Returns the serving nodes whose URL has stopped answering.
+    """Returns the nodes that accept pushes, but whose advertised HTTP URL has stopped responding.
 
     A balancer rightly drops a node that is drained or not ready. And a shared URL works if any of
     its nodes reaches it.
@@ -38,7 +38,9 @@ def nodes_with_url_down(members: Sequence[cluster_pb2.NodeStatus]) -> set[str]:
 
 
 def url_problems(members: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
-    """Yields the problems of failing URLs, merging those that several nodes share."""
+    """Yields a health problem for each advertised HTTP URL that fails its probe, with one problem
+    for all nodes that report the same failure.
+    """
     down = nodes_with_url_down(members)
     alike: dict[Problem, list[str]] = {}
     for node in members:

@@ -89,7 +89,9 @@ class SourceFailed(Rejected):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether the credential may not read the repository. Forges hide some behind a 404."""
+        """Whether the remote server denied access to the repository (HTTP 401, 403, 404 or 410).
+        Forges hide some behind a 404.
+        """
         return self.status in (401, 403, 404, 410) and not self.wait_s
 
     @property
@@ -214,7 +216,8 @@ class _Process:
 
 
 class SpareProcesses:
-    """A pool of idle child processes that later mirror runs reuse.
+    """A pool of the idle child processes that talk to other git servers, for reuse by later mirror
+    runs.
 
     Starting a process costs far more than polling a remote for changes.
     """

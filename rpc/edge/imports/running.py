@@ -90,7 +90,9 @@ class Operation:
         return self.state != "running"
 
     def counts(self) -> dict[str, int]:
-        """Returns what the import has received, as fields of its log line."""
+        """Returns the numbers of bytes, objects and LFS files that the import has received, as log
+        fields.
+        """
         counts = {"bytes": self.bytes_done, "objects": self.objects}
         if self.lfs != LfsOutcome():
             counts["lfs_files"] = self.lfs.files

@@ -84,7 +84,8 @@ class _PackFile:
 
 
 def main() -> int:
-    """Serves the parent's requests until its pipe closes, and returns the exit code.
+    """Runs the child process that talks to other git servers: serves the edge's requests until the
+    input pipe closes, and returns the exit code.
 
     Standard output carries frames only.
     """

@@ -122,8 +122,9 @@ class SourceClient:
                 return _parse_refs(self._packets(response, _LISTING_BYTES_MAX), remote)
 
     def other_names(self, remote: Remote, known: tuple[bytes, ...], count_max: int) -> list[bytes]:
-        """Returns the unchecked names of the first `count_max` refs outside the prefixes `known`,
-        and reads no further."""
+        """Lists at most `count_max` of the remote's ref names that have none of the prefixes
+        `known`, without validating them, and discards the rest of the response.
+        """
 
         def names_in(lines: Iterable[bytes]) -> list[bytes]:
             others = (line for line in lines if not line.partition(b" ")[2].startswith(known))
@@ -170,7 +171,8 @@ class SourceClient:
                 raise RequestFailed("SourceFailed", f"{self._host} has sent no pack")
 
     def common(self, remote: Remote, tip: bytes, haves: Collection[bytes]) -> set[bytes]:
-        """Returns the haves that the server acknowledges. It may leave out their ancestors.
+        """Returns those of the commits `haves` that the server acknowledges in a fetch negotiation.
+        It may leave out their ancestors.
 
         Older servers need a want. They get `tip`, which is a have too, so that the pack is empty.
         """
@@ -185,7 +187,8 @@ class SourceClient:
     def deepened(
         self, remote: Remote, tip: bytes, shallow: Collection[bytes], *, is_relative: bool
     ) -> set[bytes]:
-        """Returns the shallow commits that `--deepen`, or else `--unshallow`, would extend.
+        """Asks the server which of the `shallow` boundary commits would get their parents in a
+        fetch of `tip` with `--deepen` (if `is_relative`) or `--unshallow`.
 
         If the server cannot tell without sending their whole history, it returns all.
         """
@@ -220,7 +223,8 @@ class SourceClient:
             yield from self._packets(response, *limit, has_bare_pack=is_bare)
 
     def lfs_files(self, files: Iterable[tuple[bytes, int]]) -> dict[bytes, dict[str, object]]:
-        """Returns the download actions of those LFS files that the server would send, by id.
+        """Asks the server's LFS batch API for these (id, size) files, and returns the download link
+        and headers of each that it would send, by id.
 
         It raises if the server reports an outage for any file, which must not pass for its lack.
         """
@@ -360,8 +364,8 @@ class SourceClient:
 
     @contextlib.contextmanager
     def converting_errors(self) -> Iterator[None]:
-        """Converts the block's network and parsing errors to `RequestFailed`, and raises each
-        `RequestFailed` through the client's `convert` function.
+        """Converts network, parsing and `RequestFailed` errors in the `with` block into the
+        exception that this client's `convert` function returns for a `RequestFailed`.
         """
         try:
             yield

@@ -109,7 +109,9 @@ class Retries:
         return failed.is_transient and failed.wait_s <= self.wait_s_max
 
     def pause_s(self, retried: int, retry_after_s: float) -> float:
-        """Returns the pause before the retry that follows `retried` earlier ones."""
+        """Returns the delay before the next retry: exponential in the number of retries so far, and
+        at least the server's `Retry-After`.
+        """
         backoff_s = min(self.first_pause_s * (1 << retried), _RETRY_S_MAX)
         return max(backoff_s, retry_after_s)
 

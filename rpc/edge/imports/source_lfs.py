@@ -141,7 +141,8 @@ def _reason(failed: RequestFailed | None) -> LfsReason:
 
 
 def find_missing_files(settings: RemoteSettings, request: FindMissingLfs) -> list[bytes]:
-    """Returns the ids of the files that the server lacks. Raises RequestFailed.
+    """Returns the ids of the requested LFS files that the remote server lacks. Raises
+    RequestFailed.
 
     It offers uploads, because some servers give a link for any download.
     """

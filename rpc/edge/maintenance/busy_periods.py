@@ -1,4 +1,5 @@
-"""Decides whether to postpone the search for deltas because a repository is receiving many pushes.
+"""Decides whether to postpone a repack's delta compression because a repository is receiving many
+pushes.
 
 A busy repository doubles in size again and again, and each time a repack would search the same
 objects. One search after the last push does the same work once. Must not read a clock or the state.
@@ -19,7 +20,9 @@ _BURST_MS: Final = 600_000
 
 
 class BusyPeriod(NamedTuple):
-    """The first and the last change of a repository since it was last considered for a repack."""
+    """A repository's current burst of writes, which may postpone its repack: the time and its size
+    at the first and the last change since it was last considered for one.
+    """
 
     first_s: float  # by the monotonic clock
     first_bytes: int  # of its packs

@@ -67,8 +67,9 @@ class DueRepositories:
 
     @property
     def surplus_packs(self) -> int:
-        """The number of packs beyond storage.packs_max, summed over the repositories found so
-        far."""
+        """The total number of packs by which the repositories queued for a merge exceed
+        `storage.packs_max`.
+        """
         return sum(map(self._surplus, self.to_merge.values()))
 
     async def changed(self) -> set[str]:

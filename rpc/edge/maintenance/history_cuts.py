@@ -64,8 +64,9 @@ class HistoryCuts:
         self._interval_s = storage_config.sweep_interval_s if is_on else 0
 
     async def cut(self, origin: Origin, before_ms: int) -> tuple[int, int]:
-        """Deletes each group's history before `before_ms`. Returns the number of rows removed, and
-        the cut's time, which the retentions may have made earlier.
+        """Deletes the records of changes to refs, paths and access that are older than `before_ms`,
+        in every Raft group. Returns the number of rows removed, and the cut's time, which the
+        retentions may have made earlier.
 
         Raises: Unavailable, OutcomeUnknown.
         """

@@ -20,12 +20,14 @@ class Pace:
         self._pause_ends_s = -math.inf  # by `time.monotonic`
 
     def pause_s(self) -> float:
-        """Returns the time until the next run may start."""
+        """Returns the seconds until the throttled background work may run again."""
         return max(0.0, self._pause_ends_s - time.monotonic())
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Times the block, and extends the next pause in proportion."""
+        """Measures how long the `with` block takes, and lengthens the pause before the next
+        background run in proportion.
+        """
         began_s = time.monotonic()
         try:
             yield

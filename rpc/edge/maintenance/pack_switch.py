@@ -1,4 +1,5 @@
-"""The steps that consolidation and prune share: build a pack, switch to it, report the result.
+"""The steps that consolidation and pruning share: build a new pack, replace the old packs with it,
+and report the result.
 
 A node runs one long run at a time, and short merges beside it. Each kind has its own worker
 process, because the edge's workers are there for clients. A long run takes its packs, and short
@@ -89,7 +90,9 @@ def silent(_message: str) -> None:
 
 
 def replacing(replaced: Collection[PackRow], result: IngestResult) -> log_pb2.PackAddition:
-    """Describes a pack that replaces others, for the command of a merge or prune."""
+    """Returns the log command's record of the new pack `result`, which replaces the packs
+    `replaced` in a merge or prune.
+    """
     addition = pack_addition(result)
     addition.thin_bytes = merged_thin_bytes(result.thin_bytes, replaced)
     return addition
@@ -123,7 +126,7 @@ class PackSwitch:
         self.running: list[tuple[str, str]] = []  # kind and path of the runs that work or wait
 
     async def close(self) -> None:
-        """Ends the worker processes."""
+        """Stops the worker processes that build merged and pruned packs."""
         await asyncio.gather(self._long_worker.close(), self._short_worker.close())
 
     def lock_for(self, path: str) -> asyncio.Lock:
@@ -136,8 +139,8 @@ class PackSwitch:
 
     @contextlib.asynccontextmanager
     async def long_run(self) -> AsyncIterator[None]:
-        """Holds the lock that lets a node run only one long merge or prune at a time, and at the
-        end releases the packs that the run had reserved (`taken`).
+        """Holds the node-wide lock for long merges and prunes during the `with` block, and then
+        lets short merges use the packs that the run had reserved (`taken`).
         """
         async with self.lock:
             try:
@@ -217,8 +220,8 @@ class PackSwitch:
         *,
         is_short: bool = False,
     ) -> T:
-        """Runs a job that puts a new pack, durable, into this node's quarantine; returns its
-        answer.
+        """Runs a worker job that writes a merged or pruned pack durably into this node's
+        quarantine, and returns the job's result.
 
         Raises StorageFull, before anything is built, when a pack as large as those it replaces
         would not leave the reserve of this node's disk. Loads the packs if one is evicted.

@@ -111,8 +111,8 @@ class Repacks:
         return due if due and await self._pack_switch.is_here(repository_id) else []
 
     async def awaits_table(self, view: RepositoryView, digest: bytes) -> bool:
-        """Returns whether a pack is still waiting for its precomputed table of what each commit
-        changes, which makes the check of its delta bases cheap.
+        """Returns whether a pack's derived files, which make the check of its delta bases cheap,
+        are missing and may still be built by the background job.
         """
         lacking = await asyncio.to_thread(packs_without_tables, view.describe(), view.pack_rows)
         return digest in lacking and self._derivation.waiting > 0

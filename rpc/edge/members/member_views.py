@@ -27,8 +27,8 @@ _KINDS: dict[int, str] = {
 
 
 def node_message(row: NodeRow, ready: bool | None) -> cluster_pb2.NodeStatus:
-    """Converts another node's registration to its status message; `ready` is None when it does not
-    answer.
+    """Builds another node's API status message from its row in the directory; `ready` is None if
+    that node does not respond.
     """
     version, level, _ = Registration.decode(row.version)
     phase = "" if ready is None else (NodePhase.SERVING if ready else NodePhase.NOT_SERVING)
@@ -60,7 +60,8 @@ def add_level_waits(
 
 
 def condition_message(view: View, cluster: core_pb2.CoreStatus) -> cluster_pb2.NodeCondition | None:
-    """Converts a node's report on its disk, clock and links; None if an older node sends none.
+    """Converts a node's report on its disk, clock and network links to its API message; returns
+    None if the node runs an older release that sends no such report.
 
     `cluster` is the status of the node that was asked.
     """
@@ -363,7 +364,9 @@ def _describe(before: log_pb2.Configuration, now: log_pb2.Configuration) -> str:
 
 
 def join_token_message(row: JoinTokenRow, now_ms: int) -> cluster_pb2.JoinToken:
-    """Converts a join token to its message; only the id if the directory has forgotten it."""
+    """Converts the record of a token for joining the cluster to its API message, which has only the
+    id if the directory no longer stores the token.
+    """
     if not row.created_ms:
         return cluster_pb2.JoinToken(id=row.token_digest.hex()[:16])
     state = "used" if row.used_by else "expired" if now_ms >= row.expires_ms else "open"

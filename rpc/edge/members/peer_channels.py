@@ -1,4 +1,5 @@
-"""Channels to the other nodes' public API: their health, and calls that one of them can answer.
+"""Keeps gRPC channels to the other nodes' public API, to check their health and to forward calls to
+them.
 
 Owns how they are trusted, and when a caller's token may travel on them.
 """
@@ -122,7 +123,9 @@ class PeerChannels:
         context: grpc.aio.ServicerContext[Any, Any],
         timeout_s: float,
     ) -> Any:
-        """Forwards a call to another node as the same caller; returns None if the call fails."""
+        """Forwards a gRPC call to another node with the caller's token, and returns the response,
+        or None if the call fails.
+        """
         try:
             return await self.ask(
                 address, method, request, kind, authorization_of(context), timeout_s
@@ -139,7 +142,8 @@ class PeerChannels:
         authorization: str,
         timeout_s: float,
     ) -> Answer:
-        """Calls another node as the same caller, and returns its answer. Raises NoAnswer.
+        """Makes a gRPC call to another node with the original caller's token, and returns the
+        response. Raises NoAnswer.
 
         The caller's token goes along. It never leaves the machine without TLS, and a call that was
         passed on is not passed on again.

@@ -21,7 +21,8 @@ View = core_pb2.CoreStatus | core_pb2.CoreNodeView
 
 
 def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[StateProblem]:
-    """Yields the problems of one node's packs and states.
+    """Yields the health problems of one node's stored data, such as damaged packs or a damaged
+    state database.
 
     `cluster` is the status of the node that was asked, with the views of all that answer.
     """

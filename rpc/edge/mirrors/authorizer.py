@@ -73,7 +73,8 @@ class MirrorAuthorizer:
             raise Unavailable(f"no mirror runs here, because {reason}")
 
     async def identity(self, mirror: Mirror) -> Identity:
-        """Returns the owner's identity, after a read index confirms that the mirror may still run.
+        """Returns the identity of a mirror's owner, after a linearizable read confirms that the
+        mirror may still run.
 
         Raises: Unavailable, PermissionDenied.
         """

@@ -78,7 +78,9 @@ class Caches:
     metrics: EdgeMetrics
 
     async def open(self, path: str) -> CacheRead | None:
-        """Returns this request's access to the cache at a path, or None; see `Sources.cache`."""
+        """Returns the object through which the current request reads the cache repository at
+        `path`, or None if the path is in no cache; see `Sources.cache`.
+        """
         ctx = current_request()
         if ctx and isinstance(caller := ctx.identity.revalidator, ForgeCaller):
             read = CacheRead(self, own := caller.mirror(), caller.session)
@@ -104,7 +106,8 @@ class Caches:
         return CacheRead(self, mirror, session) if mirror else None
 
     async def sweep(self, mirror: Mirror) -> bool:
-        """Deletes a cache repository's old refs, and returns whether the repository has expired.
+        """Deletes a cache repository's obsolete refs, and returns whether the repository has gone
+        unread for so long that it should be deleted.
 
         It has expired if nobody has read it for the folder's time, and the forge still has it.
         """
@@ -176,7 +179,9 @@ class CacheRead:
         return self._session.with_forge_format(view)
 
     async def in_forge_format(self, view: RepositoryView) -> RepositoryView:
-        """Returns the view, in the forge's object format if its own is not decided yet."""
+        """Returns the repository's view, with the forge's hash algorithm (SHA-1 or SHA-256) if the
+        repository is still undecided.
+        """
         if view.row.is_undecided:
             with contextlib.suppress(SourceFailed):  # the command that follows reports it
                 await self._check()

@@ -33,7 +33,9 @@ from quorepo.storage.workers.shares import named
 
 @dataclasses.dataclass(eq=False, repr=False)
 class ForgeLogins:
-    """Checks a client's credential with the forge, and then creates the cache's repository."""
+    """Authenticates a cache's clients by asking the forge, and creates the requested repository
+    once the forge accepts the credential.
+    """
 
     folders: FolderRepositories
     sessions: ForgeSessions
@@ -112,7 +114,9 @@ class ForgeCaller:
         return self._authorizer.current(self._mirror)
 
     def now(self) -> Identity:
-        """Returns the client's identity. Raises Unavailable if the mirror is gone or changed."""
+        """Returns the identity of the client that the forge has accepted, after checking that its
+        mirror is unchanged. Raises Unavailable if the mirror is gone or changed.
+        """
         self.mirror()
         return self._identity
 

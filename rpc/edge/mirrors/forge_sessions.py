@@ -128,7 +128,9 @@ class ForgeSessions:
         return session
 
     def budget(self, folder: str, asker: str) -> RefusalBudget:
-        """Returns the rate limiter for refused logins of one address or user in a folder."""
+        """Returns the rate limiter for one address's or user's failed logins at the forge of a
+        mirrored folder.
+        """
         key = folder, asker
         budget = self._budgets[key] = self._budgets.get(key) or RefusalBudget()
         return budget
@@ -176,7 +178,8 @@ class ForgeSessions:
 
 
 class Session:
-    """Caches a forge's responses about one repository for one credential: access, refs and ids.
+    """Queries a forge about one repository with one credential, and caches the responses: whether
+    access is granted, the refs, and which objects it would send.
 
     Its methods raise as `ForgeSessions.run`, and Unavailable.
     """
@@ -240,7 +243,9 @@ class Session:
         return self._remote
 
     def with_forge_format(self, view: RepositoryView) -> RepositoryView:
-        """Returns the view, in the forge's object format if its own is not decided yet."""
+        """Returns the repository's view, with the forge's hash algorithm (SHA-1 or SHA-256) if that
+        is known and the repository is still undecided.
+        """
         return view if self._remote is None else view.in_format(self._remote.object_format)
 
     async def _check(self, asker: str) -> None:
@@ -346,7 +351,8 @@ class Session:
         new_writer: Callable[[], Callable[[bytes], object]],
         lane: Lane,
     ) -> None:
-        """Downloads a pack from the forge, and records that it has agreed to send the wants.
+        """Downloads a pack from the forge, and remembers that this credential may fetch the objects
+        `wants`.
 
         Each attempt calls `new_writer`.
         """

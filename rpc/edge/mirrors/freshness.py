@@ -85,7 +85,9 @@ class Freshness:
         notify: Notify | None = None,
         refs: Collection[bytes] | None = None,
     ) -> bool:
-        """Creates or updates the mirror at a path as far as a read needs; see `Sources.refresh`."""
+        """Creates a mirrored folder's repository at `path`, or updates it from its upstream server,
+        before a read that requires `need`; see `Sources.refresh`.
+        """
         if cache := await self.cache(path):
             if need == "refs":
                 await cache.update(BRANCHES_AND_TAGS)
@@ -98,7 +100,9 @@ class Freshness:
         return has_waited
 
     async def cache(self, path: str) -> CacheRead | None:
-        """Returns this request's access to the cache at a path; None if the path is no cache."""
+        """Returns the object through which the current request reads the cache repository at
+        `path`, or None if the path is in no cache.
+        """
         ctx = current_request()
         may_be = (ctx and ctx.identity.by_forge) or self._is_followed(path)
         return await self.caches.open(path) if may_be else None
@@ -109,8 +113,8 @@ class Freshness:
         return mirror is not None and mirror.state.is_partial
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """Puts the upstream server's values into a mirror's `ls-refs` response for refs that it
-        failed to update, if it must not serve stale ones.
+        """Returns a mirror's `ls-refs` response with the upstream server's values for the refs that
+        the mirror failed to update, if it is configured not to serve stale refs.
         """
         mirror = self._with_skipped_refs(path)
         if mirror is None or (behind := mirror.state.behind) is None or not behind.source_values:

@@ -48,7 +48,9 @@ class _Streak:
 
 
 class Pauses:
-    """Tracks the backoff of each credential at each server, which is how forges limit rates."""
+    """Tracks how long mirrors must back off from remote servers, per server and credential, because
+    that is how forges limit rates.
+    """
 
     def __init__(self) -> None:
         self._ends: dict[int, tuple[float, int]] = {}  # monotonic, with the answer's status
@@ -57,7 +59,8 @@ class Pauses:
         self._working: LRUCache[int, bool] = LRUCache(_REMEMBERED_MAX)  # by `_use`
 
     def withheld_s(self, mirror: Mirror) -> float:
-        """Returns the seconds for which the credential is not sent, after repeated 401s.
+        """Returns for how many more seconds the mirror's credential is not sent to its server,
+        which has repeatedly answered 401.
 
         A client's request should fail meanwhile, and not wait.
         """
@@ -107,7 +110,9 @@ class Pauses:
 
     @contextlib.contextmanager
     def with_backoff(self, mirror: Mirror) -> Iterator[None]:
-        """Wraps a request: raises SourceFailed during a backoff, and may start one on an error."""
+        """Wraps a mirror's request to its remote server: raises SourceFailed while the mirror must
+        back off, and may start a backoff if the request fails.
+        """
         if left_s := self.left_s(mirror):
             words = f"{mirror.source.host} needs a pause of {math.ceil(left_s)} s more"
             paused = SourceFailed.transient(words)

@@ -139,8 +139,8 @@ class Mirror:
         )  # fmt: skip
 
     def inheriting(self, folder_of: Callable[[str], MirrorRecord | None]) -> Mirror:
-        """Returns a copy of the mirror with its mirrored folder's settings, unless that folder now
-        gives its path another upstream URL.
+        """Returns the mirror with the settings of the mirrored folder that created it, or unchanged
+        if no folder maps its path to the same upstream URL.
         """
         folder = folder_of(self.path) if self.record.inherits else None
         if folder is None or folder.url_for(self.path) != self.record.url:
@@ -177,8 +177,8 @@ class Mirror:
         return self.record.folder is not None and self.record.folder.evict
 
     def is_unread(self, now_ms: int, share: float) -> bool:
-        """Returns whether the mirror has gone unread for the fraction `share` of the time after
-        which its folder deletes unread repositories.
+        """Returns whether the mirror's last read is older than `share` times its mirrored folder's
+        expiry period for unread repositories.
         """
         expire_s = self.record.folder.expire_s if self.record.folder else 0
         return bool(expire_s) and 0 < self.state.read_ms < now_ms - share * expire_s * 1000
@@ -210,7 +210,7 @@ class Mirror:
 
     @property
     def overwrite(self) -> bool:
-        """Whether it may overwrite a ref that has diverged."""
+        """Whether the mirror may force-update a ref that has diverged."""
         if self.record.inherits:  # a push may have come between the repository and its mirror
             return OwnRefs.of(self.state.kept) is OwnRefs.NONE
         return self.record.overwrite

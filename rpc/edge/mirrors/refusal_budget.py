@@ -1,4 +1,5 @@
-"""Limits the rate of logins that a forge refuses, without locking out those that it would accept.
+"""Rate-limits a cache's failed logins at its forge, without locking out clients whose credentials
+are valid.
 
 Only the forge can tell a new job's token from a bad one. So a flood is slowed down, not cut off.
 """
@@ -19,7 +20,7 @@ _OF_ONE_CREDENTIAL_MAX, _WINDOW_S = 20, 60.0
 
 
 class RefusalBudget:
-    """Limits the rate of refused forge logins from one address or user, with a fair queue.
+    """Rate-limits the failed logins of one address or user at a cache's forge, with a fair queue.
 
     Each login takes a slot. A refused one keeps it, and one such slot is freed in each interval.
     """

@@ -34,7 +34,9 @@ def explain(fault: QuorepoError, refs: int = 1) -> str:
 
 
 def pause_after(fault: QuorepoError | None, usual_s: float) -> float:
-    """Returns the delay before retrying a ref: a day after fsck or a size limit, else `usual_s`."""
+    """Returns the delay before a mirror retries a refused ref: a day if `fault` is an fsck error or
+    a size limit, and otherwise `usual_s`.
+    """
     facts = fault.metadata if fault else {}
     is_lasting = "message_id" in facts or facts.get("limit", "").endswith("bytes_max")
     return _LASTING_S if is_lasting else usual_s
@@ -59,7 +61,9 @@ class Refusals:
         self._known: dict[bytes, _Refusal] = {}
 
     def add(self, reasons: dict[RefChange, str], fault: QuorepoError | None = None) -> None:
-        """Records the refused ref updates of one download. A repeat doubles the retry delay."""
+        """Records the refused ref updates of one download. Each further refusal doubles the retry
+        delay.
+        """
         pauses = [2 * self._known[c.name].pause_s for c in reasons if self.reason(c)]
         pause_s = min(max(pauses, default=_FIRST_RETRY_S), _RETRY_S_MAX)
         retry_at = time.monotonic() + pause_after(fault if len(reasons) == 1 else None, pause_s)
@@ -71,8 +75,9 @@ class Refusals:
         return known.reason if known and known.change == change else ""
 
     def batches(self, changes: Sequence[RefChange]) -> list[list[RefChange]]:
-        """Groups a mirror's ref updates into downloads, without refused ones whose retry is not
-        due, and forgets the refusals of refs not in `changes`.
+        """Groups a mirror's ref updates into one batch per download, omitting those that were
+        refused earlier and are not yet due for a retry. It forgets the refusals of refs that are
+        not in `changes`.
 
         Refs without a refusal come first, then refused refs that have moved, then the retries.
         """
@@ -97,7 +102,8 @@ class SearchBudget:
         self._failures, self._bytes, self._seconds = 0, 0, 0.0
 
     def spend(self, size: int, seconds: float, *, is_head: bool) -> None:
-        """Counts a refused download, with its bytes and duration.
+        """Charges a refused download's bytes and duration to the budget for finding the refs at
+        fault.
 
         If the default branch is at fault, most refs are too, so the search ends sooner.
         """

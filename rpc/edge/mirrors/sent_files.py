@@ -61,7 +61,9 @@ class SentFiles:
         self._must_search = not (self.known.are_checked or self.is_remote_empty)
 
     async def send(self, pointers: Sequence[FoundPointer], tips: Sequence[bytes]) -> None:
-        """Uploads the files that a push of `tips` adds. Raises SourceFailed, Unavailable."""
+        """Uploads the LFS files of `pointers` to a push mirror's remote, before the commits `tips`
+        are pushed. Raises SourceFailed, Unavailable.
+        """
         absent = await self._upload(self._unsent(pointers))
         if not absent:
             return
@@ -72,7 +74,9 @@ class SentFiles:
             self._must_search = True
 
     async def finish(self, is_mirrored: Callable[[bytes], bool]) -> MirrorOutcome:
-        """Uploads older LFS files that the remote lacks, and warns of those that stay missing."""
+        """Ends a push mirror's run by uploading the LFS files of already pushed commits that the
+        remote lacks, and returns a warning about those still missing.
+        """
         if not self._must_search:
             return MirrorOutcome(are_files_checked=True)
 

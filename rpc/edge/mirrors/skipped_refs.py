@@ -23,9 +23,7 @@ def describe(state: State, first: Collection[bytes] = ()) -> str:
 
 
 def absent(state: State) -> set[bytes]:
-    """Returns the refs that a mirror failed to update, and that are known not to exist in it at
-    all.
-    """
+    """Returns the refs that a pull mirror failed to create, and therefore does not have at all."""
     if state.behind is None:
         return set()
 

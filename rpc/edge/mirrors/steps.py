@@ -33,7 +33,9 @@ class PushSizes:
         self.failure: SourceFailed | None = None  # set if its size is only a suspicion
 
     def may_try(self, size: int, can_shrink: bool) -> bool:
-        """Returns whether a pack of `size` bytes is likely enough to be accepted to send it."""
+        """Returns whether to push a pack of `size` bytes, given the estimate of the remote's size
+        limit and whether the push could be split further.
+        """
         return size <= self._aim if can_shrink else size < self._too_large
 
     @property

@@ -18,7 +18,8 @@ _Answer = Callable[[bytes, Reply], Awaitable[object]]
 
 
 async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
-    """Serves one fetch whose refs were advertised. `answer(body, reply)` answers one request.
+    """Serves the negotiation and the pack of a protocol 0 or 1 fetch over SSH, after the ref
+    advertisement, as a series of stateless requests. `answer(body, reply)` answers one request.
 
     Raises:
         InvalidArgument, Unavailable, ConnectionError

@@ -92,7 +92,7 @@ def text(lines: Iterable[str]) -> bytes:
 
 
 def data(piece: bytes | bytearray) -> bytes:
-    """Encodes a piece of a body as pkt-lines."""
+    """Encodes a chunk of an LFS file's content as pkt-lines."""
     view = memoryview(piece)  # so that the content is copied only once
     parts: list[bytes | memoryview] = []
     for start in range(0, len(view), _DATA_BYTES):

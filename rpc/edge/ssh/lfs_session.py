@@ -99,7 +99,7 @@ class LfsCommand:
     began_at: float = dataclasses.field(default_factory=time.perf_counter)
 
     async def run(self, streams: Streams) -> str:
-        """Serves the client until it ends, and returns "ok".
+        """Serves one git-lfs command over SSH until the session ends, and returns "ok".
 
         Raises:
             QuorepoError: the session cannot continue; git-lfs shows the standard error.
@@ -123,7 +123,8 @@ class LfsCommand:
 
     @contextlib.asynccontextmanager
     async def request_context(self, action: str, *, is_change: bool = False) -> AsyncIterator[str]:
-        """Revalidates the caller, audits the block as one request, and yields the path to serve.
+        """Runs the `with` block as one audited LFS request, after revalidating the caller, and
+        yields the repository path to serve.
 
         A download at a former path gets the present one. `LfsFiles` and `LfsLocks` check the
         caller's other rights.

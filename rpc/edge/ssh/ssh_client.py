@@ -27,11 +27,11 @@ class Streams(Protocol):
         """Returns the next received bytes; b"" when the client has closed its end."""
 
     async def send(self, data: Bytes) -> None:
-        """Sends a copy of the bytes, and waits until more may be sent."""
+        """Sends a copy of `data` to the SSH client, and waits until flow control allows more."""
 
 
 class SshReply:
-    """A `Reply` that writes to an SSH session.
+    """Writes the response to a git request to an SSH session, through the `Reply` interface.
 
     SSH does not mark the end of a reply, so the client finds it from git's own protocol.
     """
@@ -46,7 +46,7 @@ class SshReply:
         self.is_last = False  # nothing can follow this answer
 
     def announce(self, size: int) -> None:
-        """Does nothing: SSH needs no length."""
+        """Ignores the response's announced size, because SSH has no Content-Length."""
 
     async def write(self, data: Bytes) -> bool:
         """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone."""
@@ -128,13 +128,15 @@ class Client:
         return await self.section(or_done=or_done)
 
     async def wait(self) -> None:
-        """Waits for more input without a timeout, since the client's hooks may take any time."""
+        """Waits without a timeout for git's next request over SSH, because a hook on the client's
+        machine may run for any length of time.
+        """
         if not self._splitter.has_partial_request:
             await self._incoming.wait()
 
     async def push(self, commands: bytes) -> Incoming:
-        """Returns a push's request body, starting with the ref update `commands` already read, once
-        its pack begins to arrive.
+        """Waits until a push's pack begins to arrive, and returns the whole request as a stream
+        that starts with the already read ref update `commands`.
 
         So a client holds no slot while it counts and compresses objects.
         """

@@ -103,7 +103,7 @@ class SshServer:
         )
 
     def protocol(self) -> asyncio.Protocol:
-        """Returns the protocol for one accepted connection.
+        """Returns a new asyncio protocol object that serves SSH on one accepted connection.
 
         `asyncssh.run_server` would rebuild the options in a thread for each connection.
         """

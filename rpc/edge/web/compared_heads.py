@@ -47,8 +47,9 @@ def repository_prefix(head: bytes) -> bytes:
 
 
 def with_head_at(path: str, text: bytes) -> bytes:
-    """Rewrites a comparison as `BASE...PATH:REV`, so that its head is in the
-    repository at `path`."""
+    """Rewrites the compare page's `BASE...HEAD` as `BASE...PATH:REV`, so that its HEAD side is
+    looked up in the repository at `path`.
+    """
     head = compared(text, b"")[1][1]
     return (
         text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(repository_prefix(head))
@@ -164,8 +165,8 @@ class ComparedHeads:
         return Head(found.commit, other.path, JoinedView(own, other, found.commit))
 
     async def is_ref(self, page: RepositoryPage, name: bytes) -> bool:
-        """Returns whether the whole text of a comparison's head is the name of a ref. Raises as
-        `named`.
+        """Returns whether `name`, the HEAD side of the compare page's `BASE...HEAD`, is exactly the
+        name of a ref. Raises as `named`.
         """
         return is_ref(*await self._opened(page, name))
 

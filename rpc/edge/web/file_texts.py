@@ -67,8 +67,8 @@ class Text:
 
     @property
     def has_blame(self) -> bool:
-        """Whether a blame can be shown: the file is not empty, and in its encoding git finds the
-        same lines as the page.
+        """Whether a blame can be shown: the file is not empty, and is not in an encoding such as
+        UTF-16, in which git would split lines differently.
         """
         return bool(self.content) and self.charset in ("utf-8", "")
 
@@ -110,7 +110,8 @@ class Code:
         return max(1, self.first_line - _PART_STEP)
 
     def numbered(self, numbers: range, marks: LineSelection) -> Markup:
-        """Renders some lines with their numbers. A template would take ten times as long.
+        """Renders the file's lines `numbers` as HTML with line numbers, and highlights those
+        selected by `marks`. A template would take ten times as long.
 
         The first marked line gets the focus, so a URL without a fragment scrolls there too.
         """
@@ -279,8 +280,8 @@ class FileTexts:
         files: list[FileDiff],
         merged: UnstoredTree | None,
     ) -> Colours:
-        """Returns the syntax highlighting for the page of a diff that `key` identifies, within the
-        CPU time allowed for one file.
+        """Returns the syntax-highlighted lines of a diff's `files`, cached under `key`. The whole
+        diff gets the CPU time that is allowed for one file.
         """
         if (kept := self._colours.get(key)) is not None:
             return kept

@@ -1,4 +1,5 @@
-"""The last commits of a folder's entries, as far as they can be found in time.
+"""Finds the last commit that changed each entry of a folder, within a time limit, for the folder's
+web page.
 
 A search that ran out of time continues with the next request.
 """
@@ -49,7 +50,9 @@ class LastCommits:
     async def of_names(
         self, location: TreeLocation, folder: bytes, names: list[bytes]
     ) -> dict[bytes, CommitSummary]:
-        """Returns the last commit for each name, but omits those not found in time."""
+        """Returns the last commit that changed each of these entries of `folder`, but omits those
+        that the time-limited search did not reach.
+        """
         view = location.page.view
         latest = view.repository_id, folder, names[0] if len(names) == 1 else b""
         exact = latest, location.commit, names[0], len(names)

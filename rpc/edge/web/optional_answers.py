@@ -1,4 +1,6 @@
-"""Asks workers for the parts that a page can do without: highlighting, Markdown, trial merges."""
+"""Runs the queries for optional parts of a web page, such as highlighting, Markdown and trial
+merges, so that the page still renders if they fail.
+"""
 
 from __future__ import annotations
 

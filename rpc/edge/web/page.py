@@ -1,4 +1,6 @@
-"""What the handler of a page gets, and how it is registered."""
+"""Defines the request objects that web page handlers receive, and the routes that map URLs to those
+handlers.
+"""
 
 from __future__ import annotations
 
@@ -138,8 +140,8 @@ class RepositoryPage(Page):
 
     @property
     def kept_revision(self) -> bytes:
-        """The git revision in the URL's `?rev=`, which a page that shows no particular commit keeps
-        in its navigation links.
+        """The branch, tag or commit in the URL's `?rev=`, which pages without a commit of their
+        own, such as the list of branches, pass on in their navigation links.
         """
         revision = self.param_bytes("rev").strip()
         return b"" if b".." in revision else revision  # no ref has it, and a browser would go up

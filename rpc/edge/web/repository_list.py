@@ -54,8 +54,8 @@ class RepositoryList:
         )
 
     async def leads_to_repository(self, identity: Identity, path: str) -> bool:
-        """Returns whether the path names, or named before a rename, a repository that the visitor
-        reads.
+        """Returns whether `path` is the current or former path of a repository that the visitor may
+        read.
         """
         await self._directory.confirm()
         resources = (self._directory.resource(path), self._directory.renamed_from(path))

@@ -118,7 +118,9 @@ class Site:
         return rf"/{{page:(?s:(?:(?!\.git/).)+\.git/(?:(?:{names})(?:/.*)?)?)}}"
 
     async def serve(self, request: web.Request) -> web.StreamResponse | None:
-        """Answers a request that is not git's; None if it names no page either."""
+        """Serves an HTTP request that is not for git's protocol as a web page; returns None if no
+        page matches it.
+        """
         raw = self._raw_path(request)
         url = unquote(raw)
         if url in self._forms and request.method in ("GET", "HEAD", "POST"):
@@ -197,7 +199,7 @@ class Site:
 
     @staticmethod
     async def on_prepare(request: web.Request, response: web.StreamResponse) -> None:
-        """Sets a page's headers. aiohttp's signal calls it, for streamed responses too."""
+        """Sets a web page's response headers just before they are sent."""
         if (complete := request.get(PAGE_HEADERS)) is not None:
             complete(response)
 

@@ -28,7 +28,9 @@ def text(value: bytes | str) -> str:
 
 
 def lines(value: bytes | str) -> str:
-    """Returns text with every character visible, but keeps its line ends and tabs."""
+    """Formats multi-line text with escape sequences for invisible characters, but keeps its line
+    breaks and tabs.
+    """
     return spelled_text(_decoded(value).replace("\r\n", "\n"))
 
 
@@ -88,8 +90,9 @@ def exact(unix_s: float) -> str:
 
 
 def age(unix_s: float) -> Markup:
-    """Returns a `<time>` that says how long ago that was. A time in the future is shown
-    as its day."""
+    """Renders a Unix time as an HTML `<time>` element with relative text, such as "3 days ago". A
+    time in the future is shown as its day.
+    """
     moment, passed_s = _moment(unix_s), time.time() - unix_s
     if moment is None:
         return Markup("unknown date")

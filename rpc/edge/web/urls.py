@@ -10,9 +10,9 @@ Value = str | bytes | int | None
 
 
 def unstripped_prefix(request: web.Request, public_url: str) -> str:
-    """Returns the sub-path of `public_url` if no proxy has stripped it from the request's path, as
-    when a visitor follows our links at the node's own address; else "". Behind a load balancer,
-    that prefix is a repository folder.
+    """Returns the path prefix of `public_url` if the request's path still begins with it, and
+    otherwise "". That happens if no proxy has stripped it, as when a visitor follows our links at
+    the node's own address. Behind a load balancer, that prefix is a repository folder.
     """
     public, path = urlsplit(public_url), request.rel_url.raw_path
     is_direct = request.host.lower() != public.netloc.lower() and not any(

@@ -13,8 +13,8 @@ from quorepo.rpc.edge.webhooks import records
 
 
 def newest(directory: Connection) -> Checkpoint:
-    """Returns the newest event cursor that was saved for all idle webhooks together, with a list of
-    the webhooks that it does not cover, such as those added since.
+    """Returns the newest checkpoint: the position in the event history that is saved once for all
+    idle webhooks. It lists the webhooks that it does not cover, such as those added since.
 
     It is empty if there is no usable one.
     """
@@ -37,8 +37,8 @@ def newest(directory: Connection) -> Checkpoint:
 def resumed(
     keys: list[tuple[str, str]], point: Checkpoint, storage: Connection, directory: Connection
 ) -> list[tuple[records.Webhook, WebhookState, Cursor, Cursor, bool]]:
-    """Returns for each webhook its saved state and cursor, the cursor at which it resumes, and
-    whether earlier events were lost with deleted history.
+    """Returns where each webhook resumes its deliveries, as (webhook, saved state, saved cursor,
+    cursor to resume at, whether events were lost because old history was deleted).
     """
     found, exceptions = [], set(point.exceptions)
     shared = continued(parsed(point.cursor), storage, directory) if point.cursor else None

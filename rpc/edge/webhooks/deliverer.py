@@ -35,7 +35,9 @@ class Purged(NotFound):
 
 
 def delivery_of(due: PendingDelivery) -> Delivery:
-    """Converts a pending delivery to the message that listings show before its first attempt."""
+    """Converts a pending webhook delivery that has not been attempted yet to the `Delivery` message
+    that the API lists.
+    """
     return Delivery(
         id=due.id,
         event="push" if due.change else "repository",

@@ -63,8 +63,8 @@ _MAY_STOP, _MAY_START = ("token remove", "key remove"), ("token add", "key add",
 
 
 class Dispatch:
-    """Routes events to each webhook's queue (`Routing`), and replicates the queues' states and
-    cursors.
+    """Runs the delivery of all webhooks: routes events to their queues (`Routing`), and saves each
+    queue's progress through the Raft log.
 
     Only the leader of the directory's Raft group does this.
     """

@@ -38,7 +38,9 @@ _LISTED = 20
 
 
 class Outbox:
-    """Queues, sends and retries the deliveries of one webhook, while this node is the sender."""
+    """Queues, sends and retries the deliveries of one webhook, while this node leads the
+    directory's Raft group.
+    """
 
     def __init__(
         self,
@@ -78,12 +80,14 @@ class Outbox:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the outbox can queue another page of events."""
+        """Whether this webhook's queue is short enough to accept another batch of events."""
         return len(self._waiting) < _WAITING_MAX
 
     @property
     def cursor(self) -> Cursor:
-        """The cursor before the oldest undelivered event. A new leader resumes there."""
+        """The position in the event history just before this webhook's oldest undelivered event. A
+        new leader resumes there.
+        """
         return next((due.before for due in self._waiting.values()), self.read_to)
 
     @property
@@ -97,7 +101,7 @@ class Outbox:
         return {*self._lanes, *(entry.repository_id for entry in self._finished)}
 
     def add(self, dues: list[PendingDelivery]) -> None:
-        """Queues the deliveries of one event behind those of its repository."""
+        """Queues one event's deliveries, after those pending for the same repository."""
         if not dues:
             return
         key, ids = dues[0].event.repository_id, [due.id for due in dues]

@@ -1,4 +1,6 @@
-"""Pages of events, read once for many webhooks, and the deliveries that a webhook makes of them."""
+"""Reads repository events in batches (*pages*), once for many webhooks, and turns them into each
+webhook's deliveries.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +53,8 @@ class PageEvent(NamedTuple):
         )
 
     def concerns(self, webhook: Webhook) -> bool:
-        """Returns whether the event happened in one of the webhook's scopes while the webhook had
-        that scope; a folder move changes scopes.
+        """Returns whether this event happened in the folder or repository that the webhook was set
+        on at that time, which changes when a folder is moved.
         """
         return not webhook.stored.spans or any(
             span.scope in self.scopes
@@ -67,7 +69,7 @@ class PageEvent(NamedTuple):
 
 
 class Page(NamedTuple):
-    """A batch of events from the history, up to the cursor `end`."""
+    """A batch of consecutive repository events, which ends at the cursor `end`."""
 
     items: list[PageEvent]
     end: Cursor
@@ -85,7 +87,8 @@ class PendingDelivery(NamedTuple):
 
 
 class AllPaths(EventPaths):
-    """Gives events their repository paths without checking any user's rights.
+    """Resolves the repository paths to report in events, without filtering them by any user's
+    rights.
 
     It omits only temporary paths. The events of a deleted repository get its last path.
     """
@@ -127,8 +130,9 @@ class Pages:
         return stream
 
     async def continued(self, stream: EventStream, cursor: Cursor) -> tuple[Cursor, bool]:
-        """Returns the valid event cursor nearest to `cursor`, which a restore or the deletion of
-        old history may have invalidated, and whether history between the two was deleted.
+        """Returns the valid position in the event history that is nearest to `cursor`, and whether
+        events between the two were deleted. A restore or the deletion of old history can invalidate
+        a cursor.
         """
         return await stream.read(partial(continued, cursor))
 
@@ -151,14 +155,14 @@ class Pages:
         return Page(items, stream.cursor, is_full or stream.has_more)
 
     async def purged(self, keys: set[str]) -> set[str]:
-        """Returns those of the repositories that were purged."""
+        """Returns those of the repository ids `keys` whose repositories were purged."""
         return await self._reads.states.in_group(
             GROUP_STORAGE, lambda storage: {key for key in keys if is_purged(storage, key)}
         )
 
     async def erased(self, page: Page) -> list[PageEvent]:
-        """Returns the page's ref events whose details were erased because their repository was
-        purged.
+        """Returns the ref change events in the batch `page` whose details were erased because their
+        repository was purged.
         """
         empty = [
             item

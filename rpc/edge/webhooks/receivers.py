@@ -20,7 +20,9 @@ _LOG_INTERVAL_S = 60.0
 
 
 class ResizableSemaphore:
-    """A semaphore whose number of slots can change, and whose queues take turns."""
+    """A semaphore whose number of slots can change, and which serves several queues of waiters
+    round-robin.
+    """
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -34,7 +36,7 @@ class ResizableSemaphore:
 
     @contextlib.asynccontextmanager
     async def slot(self, queue: Hashable) -> AsyncIterator[None]:
-        """Holds a slot, after the earlier waiters of the same queue."""
+        """Waits for a slot, in FIFO order within `queue`, and holds it during the `with` block."""
         given: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queues.setdefault(queue, deque()).append(given)
         self._serve()

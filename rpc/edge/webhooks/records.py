@@ -37,7 +37,9 @@ class Webhook:
 
     @property
     def scopes(self) -> list[str]:
-        """The scopes (folders or a repository id) that the webhook has had, the oldest first."""
+        """The scopes (folders or a repository id) that the webhook has been set on, the oldest
+        first; moving its folder adds one.
+        """
         return [span.scope for span in self.stored.spans] or [self.scope]
 
 
@@ -55,7 +57,9 @@ def stored_keys(connection: Connection, limit: int = -1) -> list[Key]:
 
 
 def scopes_of(connection: Connection, name: str) -> list[str]:
-    """Returns the scope of the webhook with this id."""
+    """Returns the scope (folder or repository id) of the webhook with the id `name`, in a list that
+    is empty if there is no such webhook.
+    """
     query = "SELECT scope FROM policies WHERE kind = ? AND name = ?"
     return [scope for (scope,) in connection.execute(query, (WEBHOOK, name))]
 

@@ -1,4 +1,6 @@
-"""Reads the history once for all webhooks, and queues each event by its scopes."""
+"""Reads the repository events once for all webhooks, and queues each event for the webhooks on its
+repository and parent folders.
+"""
 
 from __future__ import annotations
 

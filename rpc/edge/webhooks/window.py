@@ -54,7 +54,9 @@ class Window:
         return max(1, min(int(self.retry_size), self.slots - 1))
 
     def after(self, outcome: Outcome) -> Window:
-        """Returns the limit, grown or shrunk according to the outcome of one request."""
+        """Returns a webhook receiver's concurrency limit, grown or shrunk according to the outcome
+        of one request.
+        """
         if outcome.is_delivered:
             return self._grown(outcome)
         if outcome.is_retry:
