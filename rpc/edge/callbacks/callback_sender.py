@@ -38,7 +38,7 @@ from quorepo.rpc.edge.http_resolvers import CheckedTargets, ConfiguredHosts
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.slots import FairThreads, line_hooks
+from quorepo.rpc.edge.request.slots import FairThreads, queue_hooks
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.external_calls import waiting_for
 from quorepo.storage.processes.logs import fields
@@ -132,7 +132,7 @@ class Sender:
         self._routes: cachetools.LRUCache[str, _Route] = cachetools.LRUCache(_ROUTES_MAX)
         self._routes_lock = threading.Lock()
         self._turns: WeakValueDictionary[tuple[str, str], Slots] = WeakValueDictionary()
-        self._hooks = line_hooks(metrics, "callbacks")
+        self._hooks = queue_hooks(metrics, "callbacks")
         self._tls: ssl.SSLContext | None = None
 
     def close(self) -> None:

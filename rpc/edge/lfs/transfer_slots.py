@@ -10,7 +10,7 @@ from quorepo.rpc.edge.lfs.tokens import Operation
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import user_served
-from quorepo.rpc.edge.request.slots import line_hooks
+from quorepo.rpc.edge.request.slots import queue_hooks
 from quorepo.rpc.edge.writes.push_outcome import is_fault
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.workers.shares import FairSemaphore
@@ -29,7 +29,7 @@ class TransferSlots:
         self._metrics = metrics
         self._refused = metrics.busy_refusals.labels("workers.queue_max").inc
         counts = {"upload": uploads_max, "download": uploads_max * _DOWNLOADS_PER_UPLOAD}
-        hooks = line_hooks(metrics, "lfs")
+        hooks = queue_hooks(metrics, "lfs")
         self._semaphores = {
             operation: FairSemaphore(
                 count, count * _WAITING_PER_SLOT, _WAITERS, count, _PATIENCE_S, self._refused, hooks

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.request.request_context import (
     request_to_authorize,
     user_served,
 )
-from quorepo.rpc.edge.request.slots import line_hooks
+from quorepo.rpc.edge.request.slots import queue_hooks
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import FairSemaphore
 
@@ -45,7 +45,7 @@ class LogTurns:
             extra=0,
             patience_s=push.wait_s,
             on_refusal=metrics.busy_refusals.labels("push.waiting_max").inc,
-            hooks=line_hooks(metrics, "log"),
+            hooks=queue_hooks(metrics, "log"),
         )
         self._shared_us = 0
         self._next_turn_at = -math.inf  # by the loop's clock

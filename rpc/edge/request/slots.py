@@ -45,7 +45,7 @@ class NotAcceptingWork(Unavailable):
     """Raised when this node refuses new work, because it is drained or is stopping."""
 
 
-def line_hooks(metrics: EdgeMetrics, queue: str) -> QueueHooks:
+def queue_hooks(metrics: EdgeMetrics, queue: str) -> QueueHooks:
     """Returns the functions with which a fair queue detects clients that left, and counts requests
     served out of order. `queue` is its label in the metrics.
     """
@@ -114,7 +114,7 @@ def walk_slots(workers: int, metrics: EdgeMetrics) -> PerCallerSlots[Slots]:
     """Returns per-caller semaphores that limit concurrent history walks for rule checks to the
     number of workers.
     """
-    hooks = line_hooks(metrics, "rules")
+    hooks = queue_hooks(metrics, "rules")
     return PerCallerSlots(lambda: Slots(workers, hooks))
 
 
@@ -134,7 +134,7 @@ class RequestSlots:
         waiting_max: int,
         wait_s: float,
     ) -> None:
-        self._slots = Slots(count_max, line_hooks(metrics, self._MANY))
+        self._slots = Slots(count_max, queue_hooks(metrics, self._MANY))
         self._waiting = Shares(waiting_max)
         self._stopping = stopping
         self._metrics = metrics

@@ -12,7 +12,7 @@ from quorepo.rpc.edge.request.log_turns import LogTurns
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import cpu_account, user_served
-from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots, line_hooks
+from quorepo.rpc.edge.request.slots import PushSlots, RequestSlots, queue_hooks
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.storage.workers.worker_pool import WorkerPool
 
@@ -64,7 +64,7 @@ def wire_pools(config: NodeConfig, base: BaseParts, replica: ReplicaParts) -> Po
         waiting=lambda: Phase("queue"),
         around=replica.loads.held,
         has_spares=count > 1,
-        hooks=line_hooks(base.metrics, "workers"),
+        hooks=queue_hooks(base.metrics, "workers"),
     )
     queries = QueryWorkers(
         workers,
@@ -72,7 +72,7 @@ def wire_pools(config: NodeConfig, base: BaseParts, replica: ReplicaParts) -> Po
         queue_max,
         config.limits,
         on_refusal,
-        line_hooks(base.metrics, "queries"),
+        queue_hooks(base.metrics, "queries"),
     )
     builds = EdgeBuilds(
         cache=replica.fetch_cache,
@@ -85,7 +85,7 @@ def wire_pools(config: NodeConfig, base: BaseParts, replica: ReplicaParts) -> Po
     )
 
     read_slots = ReadSlots(
-        config.api.calls_max, anonymous_slots(count), line_hooks(base.metrics, "downloads")
+        config.api.calls_max, anonymous_slots(count), queue_hooks(base.metrics, "downloads")
     )
     transfer_slots = TransferSlots(queue_max, base.metrics)
     return PoolParts(

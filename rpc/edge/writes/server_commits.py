@@ -35,7 +35,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Identity, Resource
-from quorepo.rpc.edge.request.slots import PushSlots, line_hooks, walk_slots
+from quorepo.rpc.edge.request.slots import PushSlots, queue_hooks, walk_slots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
@@ -220,7 +220,7 @@ class Operations:
         self._node = node
         self._walks = walk_slots(workers_config.count, metrics)
         self._queues = BranchQueues(
-            api.branch_turn_s, api.branch_writers_max, line_hooks(metrics, "branches")
+            api.branch_turn_s, api.branch_writers_max, queue_hooks(metrics, "branches")
         )
         self._backoff = BranchBackoff(reads)
 

@@ -12,7 +12,7 @@ from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import query_workers
 from quorepo.rpc.edge.request.read_slots import ReadSlots
-from quorepo.rpc.edge.request.slots import line_hooks, walk_slots
+from quorepo.rpc.edge.request.slots import queue_hooks, walk_slots
 from quorepo.rpc.edge.writes import transaction_gate
 
 # Each function returns a way to take a slot, and how many slots one user can get.
@@ -30,7 +30,7 @@ def rules(metrics):
 
 
 def queries(metrics):
-    hooks = line_hooks(metrics, "queries")
+    hooks = queue_hooks(metrics, "queries")
     return query_workers.QueryWorkers(mock.Mock(), 2, 100, None, None, hooks).one, 2
 
 
@@ -40,7 +40,7 @@ def lfs(metrics):
 
 
 def downloads(metrics):
-    slots = ReadSlots(100, 1, line_hooks(metrics, "downloads"))
+    slots = ReadSlots(100, 1, queue_hooks(metrics, "downloads"))
     return lambda: slots.take("large files"), 5
 
 
