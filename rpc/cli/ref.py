@@ -377,7 +377,7 @@ def _emit(
 
 
 def change_lines(changes: Sequence[RefChange], count: int) -> str:
-    """Formats a line for each ref change. `count` is the total, which may exceed `changes`."""
+    """Formats a line for each ref change, and "and N more" if the total `count` is larger."""
     lines = []
     for change in changes:
         old, new = change.old_oid, change.new_oid

@@ -460,7 +460,7 @@ def _document(user: User) -> dict[str, Any]:
 
 
 def lifetime(ttl_s: float | None) -> dict[str, Any]:
-    """Converts `--ttl` to keyword arguments for the client."""
+    """Converts a token's `--ttl` to the client's keyword argument `ttl_s` or `never_expires`."""
     return {"never_expires": True} if ttl_s == math.inf else {"ttl_s": ttl_s}
 
 

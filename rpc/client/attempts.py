@@ -139,7 +139,9 @@ class Attempts:
         return delay_s
 
     def raise_if_outcome_unknown(self, last: ApiError) -> None:
-        """Raises OutcomeUnknown if an attempt may have been applied despite the error `last`."""
+        """Raises OutcomeUnknown if any attempt of this write may have been applied, although the
+        latest one failed with `last`.
+        """
         if self._leaves_outcome_unknown(last):
             raise self._unknown(last) from last
 
@@ -169,8 +171,8 @@ class Attempts:
         )
 
     def without_data(self, failure: Exception) -> Exception:
-        """Returns the error to raise when reading the token or the data to upload has raised
-        `failure`: that error, or OutcomeUnknown if an earlier attempt may have been applied.
+        """Returns the error to raise after the client failed to read its own token or upload data:
+        `failure` itself, or OutcomeUnknown if an earlier attempt may have been applied.
         """
         if self._certainty.is_certain():
             return failure
@@ -179,7 +181,8 @@ class Attempts:
         return unknown
 
     def batch_item_error(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
-        """Returns the error for one request of a batch: a certain refusal, or OutcomeUnknown.
+        """Returns the error for one request of a batch: `refusal` if that request was certainly not
+        applied, and otherwise OutcomeUnknown.
 
         Args:
             refusal: this request's last refusal; None if the call ended as OutcomeUnknown.

@@ -15,14 +15,18 @@ _FILE_MODES = (0o100644, 0o100755, 0o120000, 0o160000)
 
 
 def choice[Value](what: str, values: Mapping[str, Value], asked: str) -> Value:
-    """Returns the value that the word `asked` stands for in `values`. Raises InvalidArgument."""
+    """Looks up the caller's string `asked` for the argument `what` in `values`.
+
+    Raises InvalidArgument.
+    """
     if asked not in values:
         raise InvalidArgument.unsent(_none_of(what, asked, values))
     return values[asked]
 
 
 def check_not_emptied(what: str, values: object, default: str) -> None:
-    """Raises InvalidArgument for an empty list, which a node would treat as `default`.
+    """Raises InvalidArgument if the argument `what` is an empty list, because the server would
+    treat that as an omitted argument, whose meaning `default` describes.
 
     A filter that found nothing must not mean everything. `()` is the argument's default, and
     passes.

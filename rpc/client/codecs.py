@@ -89,15 +89,17 @@ def status(error: ref_pb2.BatchError) -> status_pb2.Status:
 
 
 def foreign(source_repository: str, revision: str | bytes) -> common_pb2.ForeignRevision | None:
-    """Encodes a branch, tag or commit of `source_repository`; None if that argument is empty."""
+    """Encodes a git revision for a request's field that refers to another repository; None if
+    `source_repository` is empty.
+    """
     if not source_repository:
         return None
     return common_pb2.ForeignRevision(repository=source_repository, revision=to_bytes(revision))
 
 
 def own(source_repository: str, revision: str | bytes) -> bytes:
-    """Encodes a branch, tag or commit of the repository that a request addresses; empty if
-    `source_repository` says that it is in another one.
+    """Encodes a git revision for a request's field that refers to the request's own repository;
+    empty if `source_repository` is given, since `foreign` then encodes it.
     """
     return b"" if source_repository else to_bytes(revision)
 

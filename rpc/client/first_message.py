@@ -1,4 +1,4 @@
-"""Waits for the first message of a stream, or its end, as long as the node is working.
+"""Waits for a gRPC stream's first message, and times out only if the node stops responding.
 
 gRPC's deadline covers the whole stream, which may last an hour; the client leaves a frozen or dead
 node much sooner.
@@ -21,7 +21,7 @@ async def first_message(
     patience_s: Callable[[], float] | None,
     works: Callable[[], Awaitable[bool]],
 ) -> Any:
-    """Awaits a stream's first message; None if the stream ends without one.
+    """Awaits a gRPC stream's first message, and returns it; None if the stream ends without one.
 
     After each `patience_s` of silence it cancels the call, unless the node still `works`.
 

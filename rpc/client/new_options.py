@@ -13,7 +13,9 @@ from quorepo.rpc.common.option_levels import newest_option
 
 @contextlib.contextmanager
 def explaining_refusal(header: Message) -> Iterator[None]:
-    """Rewords a NODE_TOO_OLD error of the block, so that it names the field that is too new."""
+    """Rewords a NODE_TOO_OLD error in the `with` body, so that it names the field of the request
+    `header` that the node's release does not support.
+    """
     try:
         yield
     except ApiError as error:

@@ -1,4 +1,4 @@
-"""Streams a client's messages to a node, and keeps any error that the caller's data raises.
+"""Feeds an upload's messages to gRPC, and records any exception from reading the caller's data.
 
 Inside gRPC such an error would look like a network error, and the call would be repeated.
 """

@@ -43,7 +43,11 @@ class Session:
         self._seen: LRUCache[str, tuple[int, int] | None] = LRUCache(_PATHS_MAX)
 
     def wanted(self, path: str, asked: str | None) -> Consistency:
-        """Returns the consistency for a read. `path` is empty unless it reads one repository."""
+        """Returns the Consistency message for a read at the level `asked`, or the client's default;
+        for "session", it demands at least the newest revision seen of the repository at `path`.
+
+        `path` is empty unless the call reads one repository.
+        """
         level = asked or self._default
         check_consistency(level)
         if level == "session" and path:
@@ -55,7 +59,9 @@ class Session:
         return Consistency(local=Consistency.Local()) if level == "local" else _linearizable()
 
     def learn(self, method: Method, request: Any, answer: Any) -> None:
-        """Records the revisions and the changed paths that a response reports."""
+        """Records the repository revisions that an API response reports, and forgets those of the
+        paths at which it created, deleted or renamed a repository.
+        """
         if method.moves:
             stored = getattr(getattr(answer, "repository", answer), "path", "")  # as it is stored
             self.moved(*filter(None, (stored, *(getattr(request, name) for name in method.moves))))

@@ -18,7 +18,10 @@ def pass_warning(headers: Any, on_warning: OnWarning) -> None:
 
 
 async def unary_answer(stub: Any, sent: Any, on_warning: OnWarning | None, **options: Any) -> Any:
-    """Makes a unary call, passes on its warnings, and returns its response. Raises RpcError."""
+    """Makes a unary gRPC call, reports its warnings to `on_warning`, and returns its response.
+
+    Raises RpcError.
+    """
     call = stub(sent, **options)
     answer = await call
     if on_warning:

@@ -1,4 +1,7 @@
-"""The CAs that our clients trust. They trust the same servers on every version of Python."""
+"""Loads the CA certificates that quorepo's outgoing TLS connections trust.
+
+They trust the same servers on every version of Python.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,10 @@ _WINDOWS_ERRORS: dict[int, str] = getattr(socket, "errorTab", {})  # `os.strerro
 
 
 def resolve(host: str, port: int) -> list[Any]:
-    """Returns the entries of `getaddrinfo`, with IPv6 and IPv4 in turn. Blocks; raises OSError."""
+    """Resolves a host with `getaddrinfo`, and interleaves the IPv6 and IPv4 results.
+
+    Blocks; raises OSError.
+    """
     by_family = collections.defaultdict(list)
     for entry in socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM):
         by_family[entry[0]].append(entry)

@@ -126,7 +126,10 @@ def _is_ipv6(host: str) -> bool:
 
 
 def connect_failure(endpoint: str, details: str) -> ConnectFailure:
-    """Explains gRPC's connection error. An unusual one keeps gRPC's words."""
+    """Converts the `details` of gRPC's connection error into a readable cause and a next step.
+
+    An unusual one keeps gRPC's words.
+    """
     tried = _LAST_ADDRESS.search(details)
     unusual = ConnectFailure(details[tried.end() :] if tried else details)
     failure = next((known for words, known in _FAILURES.items() if words in details), unusual)

@@ -84,7 +84,7 @@ class RequestSplitter:
         return None
 
     def take_rest(self) -> bytes:
-        """Returns the bytes after the last flush packet, which begin the pack."""
+        """Returns and removes the buffered bytes after the last flush packet: a pack's start."""
         return self._reader.take_rest()
 
 

@@ -53,7 +53,9 @@ class Method:
         return self.path.removeprefix(f"/{PACKAGE}.")
 
     def path_for(self, request: Message) -> str:
-        """Returns the gRPC path for a request; nodes too old for its fields refuse that path."""
+        """Returns the gRPC path to send `request` to, with a level suffix if it sets a newer field,
+        so that older nodes refuse the call instead of ignoring the field.
+        """
         return path_at(self.path, newest_option(request)[0])
 
 

@@ -19,17 +19,22 @@ OPTION_LEVEL_MIN = 13  # earlier options take the place of a required field inst
 
 
 def path_at(path: str, level: int) -> str:
-    """Returns the gRPC path for a request that needs a feature level; 0 gives the plain path."""
+    """Appends the suffix `AtLevelN` to a gRPC method's path, so that only nodes of that feature
+    level or higher serve it; level 0 adds nothing.
+    """
     return f"{path}AtLevel{level}" if level else path
 
 
 def paths_up_to(path: str, level: int) -> list[str]:
-    """Returns all gRPC paths at which a node of this feature level serves the method."""
+    """Returns a gRPC method's plain path, and its variant with the suffix `AtLevelN` for each
+    feature level up to `level`.
+    """
     return [path_at(path, one) for one in (0, *range(OPTION_LEVEL_MIN, level + 1))]
 
 
 def newest_option(request: Message) -> tuple[int, str]:
-    """Returns the highest feature level that a set field needs, and that field's name.
+    """Returns the highest feature level that any field set in `request` requires of a node, and
+    that field's name.
 
     The level is 0 if no such field states one.
     """
@@ -51,7 +56,9 @@ def _options(message: Any) -> Iterator[tuple[int, str]]:
 
 @functools.cache
 def has_levels(message_type: Any) -> bool:
-    """Returns whether a field of the message type needs a feature level, at any depth."""
+    """Returns whether a protobuf message type has a field, at any depth, that only nodes of a
+    minimum feature level understand.
+    """
     types = [message_type]
     for field in (field for one in types for field in one.fields):
         if _level_of(field):

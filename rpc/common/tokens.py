@@ -26,7 +26,7 @@ def token_digest(token: str) -> bytes:
 
 
 def device_endpoint(metadata: Mapping[str, object]) -> str:
-    """Returns where an OpenID Connect provider starts the device flow; empty if it has none."""
+    """Returns an OpenID Connect provider's device authorization URL; empty if it has none."""
     if isinstance(named := metadata.get("device_authorization_endpoint"), str):
         return named
     grants = metadata.get("grant_types_supported")

@@ -45,7 +45,8 @@ def parse_seconds(text: str) -> float:
 
 
 def refuse_ambiguous_minutes(text: str) -> None:
-    """Refuses `6m` in a duration that decides what is deleted: it may mean six months.
+    """Rejects a duration such as `6m`, which may mean minutes or months, for settings where a wrong
+    guess would delete data.
 
     Raises:
         ValueError: an `m` comes to less than a day, and no hours or seconds stand beside it.

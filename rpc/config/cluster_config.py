@@ -154,7 +154,9 @@ class ClusterSection(Section):
             raise ValueError("bootstrap_expect needs bootstrap_secret_file")
 
     def check_own_address(self, node: str, peer_address: str) -> None:
-        """Raises ValueError if `peers` is set, but lacks this node at this address."""
+        """Raises ValueError if the setting cluster.peers is used, but does not list this node with
+        its `peer_address`.
+        """
         if not self.peers:
             return
         expected = self.peers.get(node)
@@ -182,7 +184,9 @@ class ClusterSection(Section):
 
     @property
     def marker(self) -> Path | None:
-        """The file beside the certificates that names the node's cluster."""
+        """The path of the file, next to the node's certificate, that records which cluster the node
+        belongs to; None if cluster.peers is set.
+        """
         return (
             None if self.peers else resolve_links(self.tls.certificate_file).with_suffix(".cluster")
         )

@@ -1,4 +1,4 @@
-"""Infers the full name of a machine whose host name is short, as Debian's installer leaves it.
+"""Infers this machine's fully qualified domain name if its host name has no domain.
 
 Must not ask DNS: each process of a node has to find the same name, also during an outage.
 """
@@ -17,7 +17,8 @@ HOSTS_FILE = Path("/etc/hosts")
 
 
 def full_names(joined: Sequence[str]) -> list[str]:
-    """Returns the names that a short host name may stand for, for the node's certificates.
+    """Returns the fully qualified names that this machine's short host name may stand for, to
+    include in the node's certificates.
 
     They are in the hosts file, or in a domain of `joined`, the hosts of cluster.join.
     """

@@ -190,7 +190,7 @@ class AdvertiseSection(Section):
 
     @property
     def base_url(self) -> str:
-        """The base of the URLs that users are given."""
+        """The scheme, host and any path prefix with which the HTTP URLs shown to users begin."""
         return self.public_url or self.http_url
 
     def clone_url(self, path: str) -> str:
@@ -219,8 +219,9 @@ class AdvertiseSection(Section):
         metrics: MetricsSection,
         machine: str,
     ) -> AdvertiseSection:
-        """Returns a copy with every missing value derived from `listen`. `machine` is the host
-        that replaces a wildcard."""
+        """Returns a copy of the advertised addresses, with each unset one derived from `listen`;
+        the host name `machine` replaces a wildcard such as 0.0.0.0.
+        """
         http_scheme = "http" if http.tls is None else "https"
         metrics_scheme = "http" if metrics.tls is None else "https"
         return AdvertiseSection(

@@ -93,8 +93,8 @@ class NodeConfig(Section):
     tier: TierSection = Field(default_factory=lambda: TierSection())
 
     def own_join_hosts(self) -> list[str]:
-        """Returns the hosts in the setting cluster.join that may be used to infer this machine's
-        fully qualified domain name.
+        """Returns the host names in the setting cluster.join from which this machine's domain may
+        be guessed, without any that probably names another machine with the same short name.
         """
         hosts = self.cluster.join_hosts
         if self.cluster.bootstrap_expect or self.node.name == machine_host():

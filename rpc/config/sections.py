@@ -1,4 +1,4 @@
-"""The sections of a node's configuration whose keys do not depend on each other."""
+"""Defines the sections of a node's configuration whose keys can be validated one by one."""
 
 from __future__ import annotations
 
@@ -256,7 +256,7 @@ class SshSection(Section):
 
     @property
     def needs_ca_key(self) -> bool:
-        """Whether any host key is derived from the CA's key."""
+        """Whether any SSH host key is derived from the private key of the cluster's CA."""
         return bool(self.derived_host_keys) or not self.files()
 
 

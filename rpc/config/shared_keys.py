@@ -1,4 +1,4 @@
-"""The keys that must agree on all nodes, and digests by which the nodes compare their values.
+"""Lists the configuration keys that must be equal on all nodes, and hashes their values.
 
 Most of them hide, protect or delete data, so a difference makes the result depend on the node that
 serves or leads. The backup and the tier compare their URLs themselves.
@@ -54,7 +54,8 @@ def shared_digests(config: NodeConfig) -> dict[str, bytes]:
 
 
 def value_digest(value: object) -> bytes:
-    """Returns a digest that ignores the order of lists and tables, and the paths of files.
+    """Hashes a configuration value so that nodes can compare it: order does not matter, and a
+    file's content counts instead of its path.
 
     Nodes of different releases compare these digests, so the encoding must stay.
     """

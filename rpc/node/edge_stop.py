@@ -47,7 +47,8 @@ class EdgeStop:
     ssh: SshServer | None
 
     async def finish_writes(self, failed: asyncio.Event) -> None:
-        """Reports "not ready", hands over leaderships, stops listening and waits for writes.
+        """Begins the edge's graceful shutdown: fails the readiness probe, transfers Raft
+        leadership, stops listening, and waits for running writes.
 
         These are steps 1 and 2. An edge that has `failed` must not continue, so it skips what
         remains of them.

@@ -36,7 +36,8 @@ from quorepo.storage.errors import ConfigError
 
 
 def file_problems(config: NodeConfig) -> list[str]:
-    """Returns the problems of the files that would prevent the node's start.
+    """Returns the problems with the configured files, such as certificates and keys, that would
+    prevent the node from starting.
 
     Files that it would create may be missing.
     """
@@ -51,7 +52,9 @@ def file_problems(config: NodeConfig) -> list[str]:
 
 
 def file_warnings(config: NodeConfig) -> Iterator[str]:
-    """Yields the problems of the files that do not prevent the node's start."""
+    """Yields warnings about the configured files, such as certificates, that do not prevent the
+    node from starting.
+    """
     for name in ("imports", "callbacks"):
         try:
             if path := getattr(config, name).ca_file:

@@ -77,7 +77,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    """Runs a front until its edge ends; returns the exit code of a failed start."""
+    """Runs a front process until the node's edge exits; returns the exit code of a failed start."""
     parser = argparse.ArgumentParser(prog="quorepo front")
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--runtime-dir", type=Path, required=True)

@@ -34,11 +34,13 @@ class KubernetesRecord:
         self._reading = ExternalCall(_SUBJECT, self._get)
 
     async def read(self) -> FoundingRecord | None:
-        """Returns the cluster that the ConfigMap records, or None if it is empty."""
+        """Returns the cluster's id and initial members from the ConfigMap; None if it is empty."""
         return _founding_in(await self._reading.run())
 
     async def fill(self, founding: FoundingRecord) -> FoundingRecord:
-        """Records the cluster unless one is already recorded; returns the recorded one."""
+        """Writes a new cluster's id and initial members to the ConfigMap if it is empty, and
+        returns what the ConfigMap then holds.
+        """
         return await call_external(_SUBJECT, lambda: self._fill(founding))
 
     def _get(self) -> dict[str, Any]:

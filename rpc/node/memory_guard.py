@@ -29,7 +29,7 @@ _URGENT_BYTES = -24 * MIB  # half of the safety margin is gone, so even a new wo
 
 
 async def guard_memory(limits: MemoryLimits, workers: int) -> None:
-    """Kills the node's largest job whenever its cgroup is about to run out of memory.
+    """Kills the node's largest job process whenever its cgroup is about to run out of memory.
 
     It runs until it is cancelled, and checks more often as less memory is free.
     """

@@ -24,7 +24,10 @@ _BIND_AGAIN_S = 1.0
 
 
 def probe_context(credentials: Credentials) -> ssl.SSLContext:
-    """Returns a TLS context with the node's certificate. Kubelets verify none, so it may expire."""
+    """Returns the TLS server context with which a failed node answers HTTPS health probes.
+
+    Kubelets verify none, so it may expire.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_pair(context, credentials.certificate_pem, credentials.key_pem)
     return context

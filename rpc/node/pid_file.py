@@ -49,7 +49,9 @@ class RunningNode:
         return named and _start_time(self.pid) == self.started
 
     def send(self, signal_number: signal.Signals) -> bool:
-        """Sends a signal to the supervisor, never to a reuser of its pid; False if it is gone."""
+        """Sends a signal to the node's supervisor process, but never to another process that has
+        reused its pid; returns False if the supervisor has exited.
+        """
         try:
             if not hasattr(os, "pidfd_open"):  # conda-forge's Python, built for old systems
                 if not self.is_alive():

@@ -179,7 +179,8 @@ def _run_children(config: NodeConfig, path: Path, watch: ErrorWatch, stops_on_ha
 
 
 def prepare(config: NodeConfig, path: Path) -> Credentials:
-    """Checks the node's files and addresses, enrols it if needed, and returns its credentials.
+    """Checks the node's files and addresses before it starts, obtains its certificate if needed,
+    and returns its TLS credentials.
 
     Raises ConfigError, FatalError.
     """

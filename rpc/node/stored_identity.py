@@ -31,7 +31,8 @@ RESTORE_TLS = (
 
 
 def refuse_new_host_name(config: NodeConfig) -> None:
-    """Raises ConfigError if the node's name follows the host name, and that has changed.
+    """Raises ConfigError if node.name defaults to the host name, and the host was renamed after the
+    node's data directory or certificate was created.
 
     The node must not take the stored name by itself, because a cloned machine would then run as
     its original.
@@ -73,7 +74,9 @@ def refuse_lost_certificate(config: NodeConfig) -> None:
 
 
 def new_ca_warning(config: NodeConfig) -> str:
-    """Returns the warning that a start will create a CA for an existing cluster, or ""."""
+    """Returns a warning if starting the node would create a new CA, although its data directory
+    already belongs to a cluster; else "".
+    """
     cluster = config.cluster
     has_files = cluster.tls.certificate_file.exists() or _can_obtain_certificate(config)
     if not cluster.bootstrap or has_files or _member(config) is None:

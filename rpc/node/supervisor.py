@@ -99,7 +99,7 @@ class ErrorWatch(Protocol):
     writing: int
 
     async def settle(self, stop_requested: asyncio.Event) -> None:
-        """Handles the children's reports of I/O errors.
+        """Reads and handles the I/O errors that the node's child processes have reported.
 
         The node does not end before this returns.
         """

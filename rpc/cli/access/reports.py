@@ -36,7 +36,9 @@ def emit_removal(
 
 
 def note_remaining(change: AccessChange, name: str) -> None:
-    """Warns on standard error of the roles that a user or group keeps."""
+    """Warns on standard error of the roles that the user or group `name` still has after a grant or
+    a group membership was removed.
+    """
     for grant in change.remaining:
         through = "" if grant.subject == name else f" through {grant.subject}"
         note(f"warning: {name} still has the role {grant.role} on {grant.path}{through}")
@@ -52,7 +54,7 @@ def grant_document(grant: Grant) -> dict[str, str]:
 
 
 def warn_of_lagging_nodes(change: AccessChange) -> None:
-    """Warns on standard error of the nodes that the change has not reached yet."""
+    """Warns on standard error if some nodes have not yet applied a change to users or grants."""
     if change.nodes_behind:
         nodes = ", ".join(change.nodes_behind)
         note(f"warning: the change is made, but it has not reached {nodes} yet")

@@ -41,7 +41,10 @@ class ArchiveOptions:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Archive]:
-        """Opens the archive. Errors within the block become a Failure."""
+        """Opens the backup archive for the `with` body.
+
+        Errors within the block become a Failure.
+        """
         from quorepo.cluster.backup.archive.archive import Archive
 
         with archive_failures():
@@ -83,7 +86,9 @@ def archive_failures() -> Iterator[None]:
 
 @contextlib.contextmanager
 def reporting_incomplete(work: str, again: str = "repeat the command") -> Iterator[None]:
-    """Reports a failure in the block as incomplete work, and not as "nothing was changed"."""
+    """Rewords an error in the `with` body to say that `work` is incomplete, instead of "nothing was
+    changed".
+    """
     try:
         with archive_failures():
             yield
@@ -155,7 +160,7 @@ def backup_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def with_location(source: ArchiveOptions, config: str | None, settings: Settings) -> ArchiveOptions:
-    """Returns the options with the archive's location filled in.
+    """Returns `source` with the backup archive's URL and key file filled in, if it has no URL.
 
     Without --from, the URL and the key come from --config, or else from the cluster.
     """

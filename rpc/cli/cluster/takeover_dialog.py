@@ -42,7 +42,8 @@ allow_laxer_option = click.option(
 def stopped_node(
     config: str, others: Sequence[Path] = (), *, dry_run: bool
 ) -> Iterator[tuple[NodeConfig, Path | None]]:
-    """Locks the node's data directory and `others`, and turns errors into Failure.
+    """Locks the data directories of a stopped node and of `others` for the `with` body, and
+    converts the errors raised there into a command's Failure.
 
     Yields the configuration, and for a dry run the scratch folder that takes all its writes.
     """
@@ -150,7 +151,9 @@ def takeover_settings(node: NodeConfig, cause: str, flags: Mapping[str, bool]) -
 
 
 def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) -> list[str]:
-    """Formats a takeover's report: what the archive adds, and what is still lost."""
+    """Formats the report of a take-over: where each group's log continues, which entries come from
+    the backup, and what is lost.
+    """
     lines = [f"timeline {report['new_timeline']} follows timeline {report['timeline']}"]
     for one in report["result"]:
         line = f"group {one['group']} goes on after entry {one['log_ends_at']}"
@@ -318,7 +321,7 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
 
 
 def iso_time(time_ms: int) -> str:
-    """Formats a Unix time as ISO 8601 in UTC; 0 becomes "its beginning"."""
+    """Formats a Unix time as ISO 8601 in UTC, for a message; 0 gives the words "its beginning"."""
     if not time_ms:
         return "its beginning"
     moment = datetime.datetime.fromtimestamp(time_ms / 1000, datetime.UTC)

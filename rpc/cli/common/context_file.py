@@ -30,7 +30,9 @@ class Context:
     ca_file: str | None = None
 
     def login_file(self) -> Path | None:
-        """Returns the token file if `quorepo login` saved it, in a folder that `logout` deletes."""
+        """Returns the path of this connection's token file if `quorepo login` created it; else
+        None. `quorepo logout` deletes that file's folder.
+        """
         path = Path(self.token_file or "")
         is_ours = path.parent.parent.resolve() == logins_path().resolve()
         return path if is_ours and is_login(self.token_file) else None

@@ -89,8 +89,8 @@ def _shown(value: object) -> str:
 def lifetimes(
     start: datetime, end: datetime | None, requested_s: float | None, *, slack_s: float
 ) -> tuple[object, object]:
-    """Returns an existing resource's lifetime (`start` to `end`) and the requested one, for
-    `--exist-ok` to compare; they are made equal if they differ by at most `slack_s`.
+    """Returns the stored lifetime of an existing resource and the requested one, as the pair of
+    values that `--exist-ok` compares; a difference of up to `slack_s` counts as equal.
     """
     stored_s = round((end - start).total_seconds()) if end else None
     if stored_s is not None and requested_s and abs(stored_s - requested_s) <= slack_s:
@@ -119,7 +119,9 @@ def plain_url(url: str) -> str:
 
 
 def is_same_path(path: str, listed: str) -> bool:
-    """Returns whether the `listed` path is exactly `path` once normalized, and not below it."""
+    """Returns whether a path from the server's listing is the user's `path`, once that is
+    normalized, rather than a path below it.
+    """
     from quorepo.rpc.edge.request.rights import normalize_scope
 
     return listed == normalize_scope(path)

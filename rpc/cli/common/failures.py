@@ -73,7 +73,7 @@ class Failure(click.ClickException):
 
     @property
     def read_message(self) -> str:
-        """The message for a failed read, which need not say that nothing was changed."""
+        """The error message without "nothing was changed", for a command that only reads."""
         return self.cause + without_conclusion(self._ending)  # a node may have added advice
 
     def show(self, file: IO[Any] | None = None) -> None:
@@ -89,7 +89,7 @@ class NeedsForce(Failure):
 
 @contextlib.contextmanager
 def only_reading() -> Iterator[None]:
-    """Removes "nothing was changed" from a Failure that the block raises."""
+    """Removes "nothing was changed" from a Failure raised in the `with` body, which only reads."""
     try:
         yield
     except Failure as failure:

@@ -71,7 +71,7 @@ _COMMENT = re.compile(r" \([^()]*\)$|(?<= [-+][0-9]{4}) (?:[A-Z]+|[-+][0-9]+)(?:
 
 
 class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
-    """An option whose value is a datetime in UTC."""
+    """The click type of an option that takes a point in time, such as `--at "2h ago"`."""
 
     name = "time"
 
@@ -149,7 +149,7 @@ def raw_time_option() -> str | None:
 
 
 class AmbiguousTime(ValueError):
-    """Raised for a text that looks like a time but does not name exactly one.
+    """Raised for a date or time that is ambiguous or contradicts itself.
 
     The message continues a sentence that begins with the quoted text.
     """

@@ -45,7 +45,10 @@ def post(endpoint: str, client_id: str, **form: str) -> dict[str, Any]:
 
 
 def discover(issuer: str) -> dict[str, Any]:
-    """Returns a provider's metadata. Raises Failure unless it offers the device flow."""
+    """Fetches an OpenID Connect provider's discovery document.
+
+    Raises Failure unless it offers the device flow.
+    """
     status, metadata = request_json(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
     if metadata.get("issuer") != issuer:
         raise Failure(f"{issuer} publishes no OpenID configuration for itself (HTTP {status})")

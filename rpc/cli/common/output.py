@@ -62,7 +62,7 @@ def emit(document: Any, output: str, as_table: Callable[[], None]) -> None:
 
 
 def emit_one(document: Mapping[str, Any], output: str) -> None:
-    """Prints one record in the format of `-o`.
+    """Prints one record in the format `output`: as JSON, YAML or a table.
 
     The table format has a line for each key and its value.
     """
@@ -137,7 +137,7 @@ def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[obje
 
 
 def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Table:
-    """Builds the table of `print_table`, to print with `draw` or `console` later."""
+    """Builds a Table from a title, column names and rows, without printing it."""
     # rich would fold a title to the width of its table, even in the middle of a cluster's id.
     titles = textwrap.wrap(
         visible(title), _TITLE_WIDTH, break_long_words=False, break_on_hyphens=False
@@ -147,7 +147,7 @@ def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) 
 
 
 def draw(*parts: Table | str) -> None:
-    """Prints tables and texts for people, folded to the width of the terminal."""
+    """Prints tables and texts on standard output, wrapped to the width of the terminal."""
     width, has_styles = _PIPE_WIDTH, False
     if sys.stdout.isatty():
         import shutil

@@ -43,7 +43,8 @@ def escape_unencodable_output() -> None:
 
 @contextlib.contextmanager
 def explain_undecodable_input() -> Iterator[None]:
-    """Raises Failure when bytes that the locale could not decode are needed as text.
+    """Converts a UnicodeEncodeError in the `with` body into a readable Failure, if its cause is
+    input whose bytes are invalid in the locale's encoding.
 
     They cannot be refused earlier, because they are valid in the names of files.
     """

@@ -80,7 +80,7 @@ class SavedLogin:
 
 
 def is_login(token_file: str | None) -> bool:
-    """Returns whether a token file is a saved login."""
+    """Returns whether a token file has the name under which `quorepo login` saves tokens."""
     return token_file is not None and Path(token_file).name == FILE_NAME
 
 
@@ -124,8 +124,8 @@ def current_token(path: Path) -> str:
 
 
 def make_refresh_due(path: Path, is_refused: Callable[[str], bool]) -> None:
-    """Marks the login saved at `path` for a refresh at its next use, if its current token is the
-    one that a server refused.
+    """Forces a refresh of the token that `quorepo login` saved at `path` on its next use, if
+    `is_refused` says that a server has rejected this token.
 
     Raises LoginError or OSError.
     """

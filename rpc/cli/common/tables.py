@@ -19,7 +19,7 @@ _MARGINS = 2  # one blank on each side
 
 
 def is_plain(line: str, width: int) -> bool:
-    """Returns whether a text fits one line of `width` columns, with a column for each character."""
+    """Returns whether a line is printable ASCII of at most `width` characters."""
     return len(line) <= width and line.isascii() and line.isprintable()
 
 

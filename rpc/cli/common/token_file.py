@@ -1,4 +1,4 @@
-"""`user add --save-token`: the file with a new user's token.
+"""Saves a new user's token in a file, for `quorepo user add --save-token`.
 
 The token is on disk, as FILE.REQUEST_ID.pending, before the cluster learns its digest. It gets the
 name FILE once the user exists. So no failure loses a valid token, and FILE is never partial.
@@ -34,7 +34,11 @@ def write_private(path: Path, token: str) -> None:
 def save_new_token(
     path: Path, request_id: str, add: Callable[[str], NewCredential]
 ) -> NewCredential:
-    """Creates a token, registers it through `add`, and saves it. A retry uses the same token."""
+    """Generates an access token, registers it with the cluster by calling `add`, and saves it in
+    the new file `path`.
+
+    A retry uses the same token.
+    """
     from quorepo import errors
 
     if os.path.lexists(path):

@@ -65,7 +65,9 @@ class Retention(Duration):
 
 
 class Lifetime(Duration):
-    """The time until a repository is deleted, which needs a unit; "never" gives `math.inf`."""
+    """The click type of an option for the time until a repository expires: a duration with a unit,
+    or "never", which gives `math.inf`.
+    """
 
     def __init__(self) -> None:
         super().__init__(max_s=100 * 366 * DAY_S, or_never=True)
@@ -85,7 +87,7 @@ TIMEOUT = Duration(min_s=0.1, max_s=100 * 365 * DAY_S)
 
 
 def is_bare_number(length: str) -> bool:
-    """Returns whether a valid duration has no unit."""
+    """Returns whether a valid duration is written without a unit, as `90` is and `90s` is not."""
     return not length.rstrip(" ,.")[-1:].isalpha()
 
 

@@ -422,7 +422,10 @@ def _toml_string(path: Path) -> str:
 
 
 def provide_certificates(folder: Path, nodes: Sequence[str], now: datetime.datetime) -> None:
-    """Issues the certificates that `nodes` lack. Replaces all of them if the CA expires soon."""
+    """Issues a TLS certificate into `folder` for each demo node that has no usable one.
+
+    Replaces all of them if the CA expires soon.
+    """
     lacking = [node for node in nodes if not _usable(folder, node, now)]
     if not lacking:
         return

@@ -70,11 +70,7 @@ def run_demo(
 
 
 def check_ports_free(nodes: Sequence[DemoNode]) -> None:
-    """Refuses to start on a taken port.
-
-    Raises:
-        ConfigError
-    """
+    """Raises ConfigError if a port that a demo node needs is already in use."""
     taken = [
         f"{address} ({what} of {node.name})"
         for node in nodes

@@ -292,7 +292,7 @@ def check_sync_latency(machine: Machine) -> Iterator[Finding]:
 
 
 def sync_latencies_s(folder: Path) -> list[float]:
-    """Measures small appends with fdatasync to a temporary file in `folder`, in seconds each."""
+    """Returns the latencies, in seconds, of small appends with fdatasync to a file in `folder`."""
     taken: list[float] = []
     with _nameless(folder) as descriptor:
         started = time.monotonic()

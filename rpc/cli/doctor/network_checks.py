@@ -259,7 +259,7 @@ def _handshake(other: PeerNode, context: ssl.SSLContext, timeout_s: float) -> No
 
 
 def check_inbound_links(machine: Machine, others: Sequence[PeerNode]) -> Iterator[Finding]:
-    """Asks each other node, through its API, whether it is connected to this node."""
+    """Checks that each other node is connected to this one, by querying that node's API."""
     if not machine.running:
         yield Finding(12, "skipped", "the node is stopped", "start it, then run doctor again")
         return

@@ -1,4 +1,4 @@
-"""Decides how a login reaches the cluster's API, and checks a token there."""
+"""Chooses the gRPC endpoints that `quorepo login` saves, and verifies the token against them."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def _api_address(node: Cluster, *, at_git_host: bool = False) -> tuple[str, ...]
 
 
 def other_endpoints(nodes: Sequence[Cluster], options: ClientOptions) -> Iterator[str]:
-    """Yields the API addresses of those `nodes` to which a token can safely be sent: over TLS if
-    `options` has CAs, and otherwise only on this machine.
+    """Yields the gRPC addresses of those `nodes` that may safely receive a token: those with TLS if
+    `options` has CAs, and otherwise those on this machine.
     """
     for node in nodes:
         [address] = _api_address(node)
@@ -90,7 +90,10 @@ def check_size(cluster: Cluster, token: str, *, for_git: bool) -> None:
 
 
 def check_token(cluster: Cluster, options: ClientOptions, login: SavedLogin) -> VerifiedLogin:
-    """Tries a login's token at the API. Raises Failure unless the cluster accepts it."""
+    """Verifies a login's token with a call to the cluster's API, and returns who it identifies.
+
+    Raises Failure unless the cluster accepts it.
+    """
     token, choices = login.token, [options.endpoints]
     if cluster.description.has_public_url and options.ca_pem and not login.endpoints:
         # The public name outlives any node, but a balancer may forward only git's port.

@@ -6,7 +6,9 @@ from typing import Any
 
 
 def plain_schema(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any]:
-    """Returns a schema without references, unions and empty choices, which some hosts refuse."""
+    """Simplifies a tool's JSON schema: removes `$ref`, `anyOf` and empty `enum` values, which some
+    MCP hosts reject.
+    """
     if "anyOf" in schema:
         (only,) = (one for one in schema["anyOf"] if one.get("type") != "null")
         schema = only | schema

@@ -1,4 +1,4 @@
-"""Turns an agent's changes to files into their new contents."""
+"""Computes the new contents of files from the edits in an agent's MCP tool call."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Literal
@@ -78,7 +78,10 @@ Choices = Annotated[list[Choice], BeforeValidator(_listed_choices)]
 def new_contents(
     changes: Sequence[Change], read: Callable[[str], bytes]
 ) -> dict[str, bytes | None]:
-    """Returns each path's content after all changes; None for a deletion. Raises ToolError."""
+    """Applies an agent's file edits, and returns each path's new content; None for a deletion.
+
+    Raises ToolError.
+    """
     contents: dict[str, bytes | None] = {}
     for change in changes:
         path, old, new = change.path.removeprefix("./"), change.old_text, change.new_text

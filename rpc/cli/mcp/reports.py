@@ -20,13 +20,13 @@ _UNCOUNTED = "the write succeeded, but its changes could not be counted"
 
 
 def committed(client: Client, repository: str, made: CommitResult) -> ToolOutput:
-    """Returns the tool's result for a new commit: its id and its changed files."""
+    """Builds an MCP tool's result for a new commit: its id and its changed files."""
     files = changed_files(client, repository, "", made.commit_oid, *made.warnings)
     return {"commit": made.commit_oid, "branch_created": made.branch_created, **files}
 
 
 def merged(client: Client, repository: str, branch: str, made: MergeResult) -> ToolOutput:
-    """Returns the tool's result for a merge: the commit, the outcome and the changed files."""
+    """Builds an MCP tool's result for a merge: the commit, the outcome and the changed files."""
     answer: ToolOutput = {"commit": made.commit_oid, "outcome": made.outcome}
     base = made.commit_oid if made.outcome == "up_to_date" else ""
     if made.outcome == "fast_forward":

@@ -75,7 +75,8 @@ def show_plan(plan: Any) -> None:
 
 
 def refuse_impossible(plan: Any) -> None:
-    """Raises Failure if a membership change is impossible, even with --force.
+    """Raises Failure if the server's `plan` says that a membership change is impossible, even with
+    --force.
 
     Call it before `show_plan`, because there is no plan for an unknown node.
     """
@@ -101,8 +102,10 @@ def run_membership_change(
     request_id: str | None,
     wait_s: float = 0,
 ) -> dict[str, Any]:
-    """Plans a membership change, has the user confirm it, starts it and waits for its end. Returns
-    what to print.
+    """Shows the effects of a membership change, asks the user to confirm it, starts it and waits
+    until it ends.
+
+    Returns what to print.
 
     Args:
         verb: the name of the subcommand, such as "add".
@@ -174,7 +177,9 @@ def _safe_step(plan: Any, status: Any) -> str:
 
 
 def voter_flags(client: Client, node: str) -> set[bool]:
-    """Returns whether a node votes, for each group; empty if the cluster does not answer."""
+    """Returns a set with True if `node` is a voter in some group, and False if there is a group in
+    which it is not; empty if the cluster does not answer.
+    """
     from quorepo import errors
 
     newest: dict[int, Any] = {}

@@ -1,1 +1,1 @@
-"""`quorepo restore`, and the restore of single repositories through the public API."""
+"""`quorepo restore`: restores a whole cluster, or single repositories, from the backup."""

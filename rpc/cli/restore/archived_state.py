@@ -57,7 +57,7 @@ class ArchivedRepository:
         return self.detached_head.encode() or self.row.head
 
     def refs(self) -> dict[bytes, str]:
-        """Returns the object id of each ref, by name."""
+        """Returns the archived repository's refs, as object ids by ref name."""
         query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
         return dict(self.group.state.execute(query, (self.row.repository_id,)))
 
@@ -81,7 +81,9 @@ class ArchivedRepository:
 
 
 def describe_access(directory: Connection, scope: str) -> list[str]:
-    """Names the grants, rules and callbacks that are set on one folder or repository id."""
+    """Returns a description of each grant, rule and callback that the directory group's database
+    has on `scope`, a folder or a repository id.
+    """
     if not has_format(directory, ACCESS_FORMAT):
         return []
     query = (
@@ -109,12 +111,12 @@ class ArchivedState:
     _groups: dict[int, RebuiltState] = dataclasses.field(default_factory=dict, init=False)
 
     def at(self, moment: Moment, timeline: int = 0) -> ArchivedState:
-        """Returns the state of the same archive at another moment."""
+        """Returns the cluster's state at another point in time, read from the same backup."""
         other = dataclasses.replace(self, moment=moment, timeline=timeline or self.timeline)
         return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
 
     def group(self, number: int) -> RebuiltState:
-        """Returns a Raft group's state, even if the archive lacks some of its log entries."""
+        """Rebuilds a Raft group's state from the backup, even if log entries are missing."""
         if number not in self._groups:
             log = ArchivedLog(self.archive, self.timeline, number)
             rebuilt = rebuild(log, Path(tempfile.mkdtemp(dir=self.scratch)), self.moment)

@@ -20,10 +20,11 @@ _WAY_OUT = (
 
 
 def check_kept_objects(client: Client, plan: Plan, *, is_one_of_many: bool) -> None:
-    """Runs fsck on the live repository of a restore if it may have lost objects, and raises
-    Rejected if it has and the restore changes no ref.
+    """Checks with fsck that the existing repository still has the objects which its restore will
+    not upload, if there is reason to doubt that.
 
-    If refs change, that may drop the broken history, so the plan only gets a warning.
+    Raises Rejected if objects are lost and the restore changes no ref. If refs change, that may
+    drop the broken history, so the plan only gets a warning.
     """
     if not _needs_fsck(client, plan, is_one_of_many=is_one_of_many):
         return

@@ -11,7 +11,7 @@ _BATCH_MAX = 1000
 
 
 def live_repository(client: Client, path: str) -> Repository | None:
-    """Returns the repository at a path; None if there is none."""
+    """Returns the running cluster's repository at `path`; None if there is none."""
     try:
         return client.repositories.get(path)
     except errors.NotFound:
@@ -19,7 +19,7 @@ def live_repository(client: Client, path: str) -> Repository | None:
 
 
 def live_refs(client: Client, path: str) -> dict[bytes, str]:
-    """Returns the object id of each ref, by name."""
+    """Returns the refs of the running cluster's repository at `path`, as object ids by ref name."""
     return {ref.name: ref.oid for ref in client.refs.list(path)}
 
 
@@ -40,7 +40,7 @@ def head_of(live: Repository) -> bytes:
 
 
 def missing_object_ids(client: Client, path: str, oids: Iterable[str]) -> set[str]:
-    """Returns the `oids` that the live repository lacks.
+    """Returns those `oids` that the running cluster's repository at `path` lacks.
 
     No walk is needed: a stored object brings all it refers to (storage/DESIGN.md, invariant 3).
     """
@@ -54,7 +54,7 @@ def missing_object_ids(client: Client, path: str, oids: Iterable[str]) -> set[st
 
 
 def in_batches[T](call: Callable[[Sequence[T]], object], items: Sequence[T]) -> None:
-    """Calls `call` with batches of `items`, and halves their size when the node reports a limit."""
+    """Calls `call` with batches of `items`, and halves the batch size on each LimitExceeded."""
     done, size = 0, min(len(items), _BATCH_MAX)
     while done < len(items):
         try:

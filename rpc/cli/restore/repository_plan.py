@@ -62,8 +62,8 @@ class Plan:
 
     @property
     def unfinished_prefix(self) -> str:
-        """The common prefix of the temporary paths that any restore of this repository to the same
-        destination uses.
+        """The path prefix that identifies the temporary repositories of all attempts to restore
+        this repository to this destination.
         """
         folder = "".join(self.path.rpartition("/")[:2])
         return f"{folder}.restoring-{_digest(self.former.row.repository_id, self.path)}-"
@@ -77,7 +77,7 @@ class Plan:
 
     @property
     def lfs_files(self) -> list[Source]:
-        """The LFS files to download from the archive."""
+        """The LFS files that the restore downloads from the archive."""
         return [one for one in self.sources if is_lfs(one.pack)]
 
     @property
@@ -87,7 +87,9 @@ class Plan:
 
     @property
     def settings_match(self) -> bool:
-        """Whether the live description, read-only flag and object format match the archive's."""
+        """Whether the existing repository has the same description, read-only flag and object
+        format as the archived one.
+        """
         live, row = self.live, self.former.row
         return (
             live is not None
@@ -104,7 +106,7 @@ class Plan:
 
     @property
     def fetch_bytes(self) -> int:
-        """The size of all that is downloaded from the archive."""
+        """The total size of the packs and LFS files that the restore downloads from the archive."""
         return sum(one.pack.pack_bytes + one.pack.index_bytes for one in self.sources)
 
     @property

@@ -60,8 +60,8 @@ class Restrictions:
     _ends: dict[tuple[int, int], RebuiltState | str] = dataclasses.field(default_factory=dict)
 
     def add_to(self, plan: Plan) -> None:
-        """Adds to one repository's restore plan the grants that limit access to the restored copy,
-        and notes for the user on its access.
+        """Adds to a repository's restore plan the grants that keep users from having more access to
+        the restored copy than to the original, and notes that tell the user about its access.
 
         Raises Unavailable if the archive cannot be read now, and ApiError.
         """

@@ -71,7 +71,7 @@ class Selection:
         return normalize_path(self.new_path + f"{former.path}/".removeprefix(self.path))
 
     def find(self, archive: Archive, scratch: Path, stack: ExitStack) -> list[ArchivedRepository]:
-        """Returns the selected repositories, at least one.
+        """Returns the archived repositories that the restore's options select, at least one.
 
         They are readable until `stack` closes.
         """
@@ -96,8 +96,8 @@ class Selection:
         raise not_found_error(archived, self.path)
 
     def latest(self, archive: Archive, scratch: Path, stack: ExitStack) -> ArchivedState | None:
-        """Returns the archive's newest state; None if the user chose no time or timeline, so that
-        the restore already reads that state.
+        """Returns the cluster's newest state in the backup if the user restores from a chosen time
+        or timeline; otherwise None, because the restore itself reads the newest state.
         """
         if self.at is None and self.timeline is None:
             return None

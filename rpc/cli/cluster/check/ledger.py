@@ -44,7 +44,7 @@ class Branch:
         return bytes(self._oids[number * _RECORD_BYTES : (number + 1) * _RECORD_BYTES - 1])
 
     def acknowledge(self, number: int) -> None:
-        """Records that a commit's push was acknowledged."""
+        """Records that the push of the test branch's commit at `number` was acknowledged."""
         self._acknowledged[number] = True
         self.floor = max(self.floor, number)
 
@@ -61,7 +61,7 @@ class Branch:
         return number
 
     def acknowledged_after(self, number: int) -> int:
-        """Counts the acknowledged pushes of the commits after position `number` in this branch."""
+        """Counts the test branch's acknowledged commits after the one at position `number`."""
         return self._acknowledged.count(True, number + 1)
 
 
@@ -122,7 +122,9 @@ class StaleReads:
         self._suspects: Counter[frozenset[tuple[Branch, int]]] = Counter()
 
     def record(self, floors: Mapping[Branch, int], tips: Mapping[Branch, int]) -> None:
-        """Compares a read's tips with `floors`, the newest commits known before the read began."""
+        """Records a read as possibly stale if a test branch's tip in it (`tips`) is older than the
+        newest commit known before the read began (`floors`).
+        """
         if behind := frozenset((one, tip) for one, tip in tips.items() if tip < floors[one]):
             self._suspects[behind] += 1
 
@@ -142,11 +144,11 @@ class Outage:
         self.longest_s = 0.0
 
     def is_ongoing(self) -> bool:
-        """Returns whether the last push failed at every server address that is watched."""
+        """Returns whether the latest test push failed at every watched server address."""
         return all(one.is_failing for one in self._pushes)
 
     def has_failures(self) -> bool:
-        """Returns whether any push failed, or had an unknown outcome."""
+        """Returns whether a test push to any watched address failed or had an unknown outcome."""
         return any(one.failed or one.unknown for one in self._pushes)
 
     def update(self, now_s: float) -> None:

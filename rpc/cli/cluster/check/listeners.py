@@ -35,7 +35,10 @@ _CONNECT_TIMEOUT_S = 5  # or TCP's backoff would add to the outage of a machine 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listener:
-    """An address that serves git. `node` is None for a load balancer."""
+    """A server address at which `quorepo cluster check` tests git over HTTP, gRPC or SSH.
+
+    `node` is None for a load balancer.
+    """
 
     node: str | None
     protocol: str  # "http", "grpc" or "ssh"

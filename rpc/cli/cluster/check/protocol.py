@@ -28,15 +28,18 @@ _BAD_PACK = (ApplyDeltaError, AssertionError, ChecksumMismatch, FileFormatExcept
 
 
 class RequestFailed(Exception):
-    """Raised when a request fails. A push that was sent may still have been applied."""
+    """Raised when a push or fetch of `quorepo cluster check` fails.
+
+    A push that was sent may still have been applied.
+    """
 
 
 class Refused(RequestFailed):
-    """Raised when a request certainly changed nothing."""
+    """Raised when a request of `quorepo cluster check` fails, and certainly changed nothing."""
 
 
 class WrongData(RequestFailed):
-    """Raised when a complete answer does not contain what was pushed."""
+    """Raised when a server's complete response to a fetch does not contain what was pushed."""
 
 
 def make_push(ref: bytes, parent: bytes, size_bytes: int) -> tuple[bytes, bytes]:
@@ -62,7 +65,7 @@ def make_push(ref: bytes, parent: bytes, size_bytes: int) -> tuple[bytes, bytes]
 
 
 def check_report(answer: bytes, ref: bytes) -> None:
-    """Raises RequestFailed unless the answer acknowledges the push to `ref`."""
+    """Raises RequestFailed unless git's status report in `answer` accepts the push to `ref`."""
     report, messages, error = _split_bands(answer)
     ((_ref, status),) = parse_report(_lines(report), [ref]).statuses
     if isinstance(status, Ng):

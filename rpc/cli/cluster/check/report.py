@@ -156,7 +156,7 @@ def _stats_document(stats: RequestStats) -> dict[str, Any]:
 
 
 def print_report(report: dict[str, Any]) -> None:
-    """Prints the report as text, with the verdict last."""
+    """Prints the report of `quorepo cluster check` as text, with the verdict last."""
     rows: list[list[str]] = []
     lines: list[str] = []
     for row in (*report["listeners"], *report["large_pushes"]):

@@ -23,7 +23,10 @@ class ScratchRepository:
         self._id = ""
 
     def create(self, duration_s: float) -> bytes:
-        """Creates the repository, and returns the id of its root commit. Raises ApiError."""
+        """Creates the temporary test repository, and returns the id of its root commit.
+
+        Raises ApiError.
+        """
         created = self._client.repositories.create(
             self.path, default_branch="check", expires_in_s=duration_s + DAY_S
         )

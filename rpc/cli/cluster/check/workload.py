@@ -43,7 +43,9 @@ class Probe:
         self._fetched: Counter[Branch] = Counter()
 
     async def push(self, timeout_s: float, on_acknowledged: Callable[[], None]) -> None:
-        """Pushes a new commit, or the last one again if it is not known to have arrived."""
+        """Pushes a new commit to this test client's branch, or retries the previous commit if its
+        push is not known to have succeeded.
+        """
         branch, was_sent = self.branch, False
         self._prepare()
         floor, began_s = branch.floor, time.monotonic()
