@@ -52,8 +52,8 @@ def check_everything(
     policy: FsckPolicy,
     fork: RefValues | None = None,
 ) -> Findings:
-    """Checks all packs and refs; stops after `problems_max` problems. Of an object that the refs of
-    a fork never reached, only damage is told, and not the id."""
+    """Checks all packs and refs; stops after `problems_max` problems. For an object that a
+    fork's refs never reached, it reports only damage, and omits the id."""
     check = _Checkup(history, policy, problems_max, fork)
     truncated = False
     try:
@@ -147,7 +147,7 @@ class _Checkup:
     def _may_name(self, oid: bytes) -> bool:
         try:
             return self._reach is None or self._reach.has(self._history.reader, oid)
-        except CorruptPack, DamagedPack, NotFound:  # damage, told elsewhere, blocks the walk
+        except CorruptPack, DamagedPack, NotFound:  # reported elsewhere; it blocks the walk
             return False
 
     def _report_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:

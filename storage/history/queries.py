@@ -1,7 +1,7 @@
 """The history queries whose results fit into one message, such as a page of a log.
 
 The edge answers a small query itself and sends a large query to a worker. Limits are fields
-of a query, named like their keys in [api]; an answer that was cut names that key.
+of a query, named like their keys in [api]; a truncated result names that key.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ _ABBREVIATION_MIN = 4
 _CANDIDATES_SHOWN_MAX = 16
 _CHECKED_MAX = 256  # of one pack; four digits leave so many of 16 million objects
 # All objects that begin with so many digits are checked. With more digits, the time of the check
-# would tell a caller the id of an unreached object, digit by digit.
+# would reveal the id of an unreached object, digit by digit.
 _CHECKED_DIGITS_MAX = 8
 _TAG_CHAIN_MAX = 64
 _GENERATIONS_MAX = 10_000
@@ -144,7 +144,9 @@ def _stored(history: History, digits: str, at_most: int) -> set[bytes]:
 
 
 def _beginning_with(history: History, digits: str) -> list[bytes]:
-    """Ids that begin with these digits, a few of them, in order. Of a fork only reached ones."""
+    """Returns the first few ids that begin with these digits, sorted. In a fork, it returns only
+    objects that its refs reach or once reached.
+    """
     if history.reached is None:
         found = _stored(history, digits, _CANDIDATES_SHOWN_MAX)
     else:

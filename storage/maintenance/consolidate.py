@@ -91,7 +91,7 @@ def merge_packs(
             raise StorageFull(f"no disk space for the merged pack: {error.strerror}") from error
         raise
     finally:
-        # After a success these names are gone already, because `_store` renamed the files.
+        # After a success these names are already gone, because `_store` renamed the files.
         index_path.unlink(missing_ok=True)
         upload.unlink(missing_ok=True)
 

@@ -240,8 +240,9 @@ class DeltaSearch:
             self._by_sketch |= dict.fromkeys(sketch, oid)
 
     def _is_bulk(self, pack: PackFile) -> bool:
-        """Tells whether a long history was packed in one go, so that its deltas are good.
-        Such a pack begins with all its commits."""
+        """Returns whether a long history was packed in a single run, so that its deltas are good.
+        Such a pack begins with all its commits.
+        """
         types = entry_types(self._packs, pack)
         return _BULK_COMMITS_MIN <= types.count(COMMIT) == types.rfind(COMMIT) + 1
 

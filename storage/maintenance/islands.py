@@ -80,7 +80,9 @@ class Islands:
         return self._is_too_large(oid)
 
     def _is_too_large(self, oid: bytes) -> bool:
-        """Tells whether an object cannot get a new delta, so that it keeps its stored one."""
+        """Returns whether an object is too large for a new delta, so that it keeps its stored
+        one.
+        """
         return self._objects.object_size(oid) > DELTA_OBJECT_BYTES_MAX
 
     def _mark_changes(
@@ -128,7 +130,9 @@ class Islands:
             self._by_number[self._largest.number_at(offset)] = island
 
     def _has_many_crossings(self) -> bool:
-        """Tells whether either kind of clone lacks many bases of the largest pack."""
+        """Returns whether a clone of the default branch, or of all branches and tags, would lack
+        the bases of many deltas in the largest pack.
+        """
         pack, islands = self._largest, self._by_number
         table = pack_changes(self._objects, pack)
         taken = islands.count(HEAD), len(islands) - islands.count(OTHERS)

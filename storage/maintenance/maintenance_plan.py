@@ -27,7 +27,7 @@ RUN_PACKS_MAX: Final = 1000
 REPACK_BYTES_MIN: Final = 512 * 1024
 # Times storage.packs_max. Without a bound, each fork of a fork would add to the packs.
 INHERITED_FACTOR: Final = 2
-# Of so many scans for dead objects, one walks. A walk costs up to thirty estimates.
+# One in this many scans for dead objects is a walk. A walk costs up to thirty estimates.
 TURNS_PER_WALK: Final = 60
 
 
@@ -214,7 +214,7 @@ def across_ages(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> l
     """Returns alternative sets of packs to merge, the best first, for when merging only packs of
     similar age is not enough.
 
-    The oldest group is spared until a prune can take it, and then joins the others. So under
+    The oldest group is left out until a prune can take it, and then joins the others. So under
     repeated merges, each object is in an old pack at some time within two grace times.
     """
     ages = sorted(grouped_by_age(packs, log_time_ms, grace_ms), key=lambda age: age[0].arrived_ms)
@@ -256,10 +256,10 @@ def turns_without_walk(created: int, covered: int) -> range:
     the unreachable bytes.
 
     Walks fall due at fixed distances from the turn in which it was `created`, so all nodes agree on
-    them without a record. None is owed for the turns up to `covered`.
+    them without a record. None is due in the turns up to `covered`.
     """
     first = covered - (covered - created) % TURNS_PER_WALK
     next_walk = first + TURNS_PER_WALK
-    if next_walk == created:  # a new repository owes no walk
+    if next_walk == created:  # a new repository needs no walk
         next_walk += TURNS_PER_WALK
     return range(first, next_walk)

@@ -2,7 +2,7 @@
 
 Owns the choice among an object's stored copies, and the depth of delta chains.
 
-A delta names only a base that is written already. So all deltas become OFS_DELTA, and no cycle can
+A delta names only a base that is already written. So all deltas become OFS_DELTA, and no cycle can
 form, even if two packs hold two objects as deltas of each other.
 
 With islands (islands.py), a stored delta whose base they forbid is replaced. That needs no search,
@@ -240,7 +240,7 @@ class Merger:
         """Writes an object to the merged pack as a new delta against the best of `bases`, which are
         already written, if that saves enough bytes.
 
-        A base at `depth_max` gives way to a shortcut. `bytes_now` is the inflated size of what
+        A shortcut replaces a base at `depth_max`. `bytes_now` is the inflated size of what
         would be written otherwise. Returns whether it wrote.
         """
         if self._packs.object_size(oid) > DELTA_OBJECT_BYTES_MAX:

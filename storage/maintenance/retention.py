@@ -105,7 +105,7 @@ class _Walk:
         self._entries = tree_entry_pattern(packs.object_format.hash_bytes)
 
     def references(self, oid: bytes) -> list[bytes]:
-        """Returns the objects to walk after this one, and retains a tree's blobs at once."""
+        """Returns the objects to walk after this one, and retains a tree's blobs immediately."""
         located = self._packs.locate(oid)
         if located is None:
             raise DamagedPack(f"object {oid.hex()} is referred to and not stored")

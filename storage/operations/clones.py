@@ -1,7 +1,7 @@
 """Checks the files of a new tree: refuses them if a checkout would fail, and warns if they would
 look modified in a fresh clone.
 
-Looks only at what an operation changes, so a tree that is broken already can be repaired. The
+Checks only what an operation changes, so a tree that is already broken can be repaired. The
 limits are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS
 refuse.
 """

@@ -155,7 +155,9 @@ class FilePatterns:
         return self._place(pending)
 
     def _place(self, pending: Iterable[tuple[int, int]]) -> MatchState:
-        """Returns an unprotected place. A `**` may also stand for no folder."""
+        """Returns the state of an unprotected path with these pending patterns. A `**` may also
+        match zero folders.
+        """
         reached = set(pending)
         reached |= {(n, at + 1) for n, at in reached if self._patterns[n].names[at] is None}
         return MatchState(False, frozenset(reached))
@@ -246,7 +248,9 @@ def _mistake(text: str) -> str:
 
 
 def _opens_nothing(patterns: Sequence[str], count: int) -> bool:
-    """Whether an example of the exception that ends the first `count` patterns stays protected."""
+    """Returns whether the negated pattern number `count` (from 1) seems to have no effect: an
+    example path that it matches stays protected.
+    """
     text = patterns[count - 1].removeprefix("!")
     if "[" in text or "\\" in text:  # an example would take a parser
         return False

@@ -163,7 +163,9 @@ def edit(
 def _changed(
     objects: NewObjects, root: _Folder, actions: Sequence[Action]
 ) -> dict[bytes, Entry | None]:
-    """What lies now at the paths of the actions; for a folder, all its files."""
+    """Returns the resulting entry at each path that the actions name; for a folder, all its
+    files.
+    """
     changed: dict[bytes, Entry | None] = {}
     for path in dict.fromkeys(p for action in actions for p in (action.path, action.previous_path)):
         found = _find(root, path)

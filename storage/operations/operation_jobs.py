@@ -326,6 +326,6 @@ def _reaches(objects: NewObjects, tip: bytes, ancestor: bytes) -> bool:
 
 
 def _pass_on_warnings(pack: IngestResult | None, answer: OperationResponse) -> None:
-    """Adds the warnings that a push of these objects would get to the answer."""
+    """Adds to the response the warnings that a push of these objects would get."""
     if pack and pack.warnings:
         answer["warnings"] = [*answer.get("warnings", ()), *pack.warnings[:_FSCK_WARNINGS_MAX]]

@@ -91,7 +91,7 @@ class FilePatch:
     hunks: list[Hunk] = dataclasses.field(default_factory=list)
     binary: Binary | None = None
     span: tuple[int, int] = (0, 0)  # where it stands in the text
-    # What a header without `diff --git` leaves open, so that the tree must tell:
+    # What a header without `diff --git` leaves open, and the tree must decide:
     prefix: bytes = b"b/"  # was taken off the path
     prefix_may_be_folder: bool = False
     may_be_new: bool = False
@@ -128,7 +128,9 @@ def file_patches(text: bytes) -> Iterator[FilePatch]:
 
 
 def _skip_text(lines: _Lines, last: FilePatch | None) -> None:
-    """Goes on to the next file. A footer may have lists and indented lines, as a hunk has."""
+    """Skips to the next file's header. A footer may have lists and indented lines, as a hunk
+    has.
+    """
     suspect: re.Pattern[bytes] | None = _HUNK_LINE
     follows_blank = False
     while lines.next and not lines.begins_file():

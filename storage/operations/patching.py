@@ -160,7 +160,7 @@ class _Patcher:
         """Decides whether `src/file` means `file`, which git assumes even if both exist."""
         prefixes = {file.prefix for file in files if not file.prefix_may_be_folder}
         ambiguous = [file for file in files if file.prefix_may_be_folder]
-        # The tree tells nothing about a new file, so that follows the other files.
+        # The tree cannot decide for a new file, so it follows the other files.
         for file in sorted(ambiguous, key=lambda file: file.may_be_new):
             whole = file.prefix + file.path
             is_whole, is_short = bool(self._entry(whole)), bool(self._entry(file.path))
@@ -236,7 +236,7 @@ class _Patcher:
 
     def _check_new_id(self, file: FilePatch, old: Entry | None, oid: bytes) -> None:
         """Raises Rejected if the patch's `index` line shows that the new blob `oid` is damaged."""
-        # People edit hunks and leave the ids, so the ids count only where nothing else can tell.
+        # People edit hunks and leave the ids, so the ids count only where nothing else decides.
         needs_proof = self._was_converted or not file.hunks
         if needs_proof and _is_made_for(file, old) and not oid.hex().startswith(file.new_id):
             raise Rejected(
@@ -350,7 +350,7 @@ def _hunk_name(file: FilePatch, number: int) -> str:
 
 
 def _ends_line(hunk: Hunk) -> bool:
-    """Tells whether more lines can follow what a hunk writes."""
+    """Returns whether more lines can follow what a hunk writes."""
     return not hunk.new or hunk.new[-1].endswith(b"\n")
 
 

@@ -96,7 +96,9 @@ class _Search:
         return b"", next(iter(roots.trees), None)
 
     def in_commit(self, oid: bytes) -> FileChange | None:
-        """Returns a file that is not what the commit's parents, or their clean merge, have."""
+        """Returns a protected file that differs from the commit's parent, or from the clean merge
+        of its parents.
+        """
         commit = self._reader.get(oid)
         bases: list[bytes | None] = [self._reader.get(parent).tree for parent in commit.parents]
         for base in bases or [None]:
@@ -106,7 +108,9 @@ class _Search:
         return None
 
     def in_move(self, move: RefMove) -> FileChange | None:
-        """Returns a file whose change the ref loses. The default branch may not gain one either."""
+        """Returns a protected file whose change a ref update discards. On the default branch, a
+        file that gains a change counts too.
+        """
         old, old_tree = self.peeled(move.old)
         new, new_tree = self.peeled(move.new)
         if new and not move.old:

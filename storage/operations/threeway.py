@@ -77,7 +77,7 @@ class ThreeWay:
     ) -> bytes | list[Conflict]:
         """Merges the trees, and returns the id of the result, or else the conflicts sorted by path.
 
-        The attributes of `ours` hold, because git reads them from the work tree. `moved` has the
+        The attributes of `ours` apply, because git reads them from the work tree. `moved` has the
         new paths of files that the caller has moved in `theirs`. Call `check_carried_edits` before
         the tree goes into a commit. Raises InvalidArgument or Rejected if `resolved` does not
         settle the conflicts.

@@ -71,7 +71,7 @@ def _classified(name: bytes) -> Name:
     for flag, (needle, _) in _NEEDLES.items():
         if folded == f".{needle.decode()}" or _ntfs_pattern(flag).match(name):
             flags |= flag
-    # git looks behind every backslash too: it separates folders on Windows.
+    # git also checks the text after each backslash: it separates folders on Windows.
     for part in name.split(b"\\")[1:]:
         if _NTFS_DOTGIT.match(part):
             flags |= Name.DOTGIT

@@ -27,7 +27,7 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.job_frames import FRAME_BYTES_MAX, decode, result_type
 
 _PACK_LISTS_MAX = 16  # that a worker remembers
-# The edge decodes a result at once, and no memory limit protects it.
+# The edge decodes a result in one piece, and no memory limit protects it.
 RESULT_BYTES_MAX = 16 * 1024 * 1024
 _RESULT_PER_REQUEST_BYTE = 4  # more, because many jobs answer for each ref that they were given
 
@@ -109,7 +109,7 @@ class JobHeader(Struct):
         from `known`.
 
         The slot is taken out of `known`, because only a finished job shows that the worker has read
-        the order.
+        this message.
         """
         slot = zlib.crc32(repository.repository_id.encode()) % _PACK_LISTS_MAX
         kept = common_length(known.pop(slot, ()), repository.packs) if known else 0

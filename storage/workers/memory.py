@@ -1,7 +1,7 @@
 """Divides a node's memory among its workers: jobs that need much memory wait for a slot, and small
 jobs run without one.
 
-Nobody knows beforehand what a job needs. So a worker looks at its own size as it works, and pauses
+Nobody knows beforehand what a job needs. So a worker checks its own size as it works, and pauses
 until it has a slot when the job grows large: above `SMALL_BYTES_MAX`, or by a quarter of what the
 node's cgroup has free. The holder of a slot never waits again. It may use all that is free, and
 gets a MemoryError beyond that. Slots are file locks: the pools of all the node's processes share

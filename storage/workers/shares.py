@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.queue_order import QueueOrder, Scope
 
-_FOR_OTHERS: Final = 4  # one slot in a line of so many is left to others
+_FOR_OTHERS: Final = 4  # one in this many slots is reserved for other users
 _BEFORE_NAME: Final = "\n"
 
 
@@ -144,7 +144,7 @@ class Waiter[Slot]:
     given: asyncio.Future[Slot]
     scope: Scope
     joined_s: float
-    about: str = ""  # helps the owner of the line to choose a slot
+    about: str = ""  # helps the owner of the queue to choose a slot
     is_admitted: bool = False
     # These two are set when it gets its slot.
     started_s: float = math.inf
@@ -152,7 +152,7 @@ class Waiter[Slot]:
 
 
 class _CallerQueue[Slot]:
-    """One caller's waiters in a line, in order of arrival."""
+    """One caller's waiters in a `FairQueue`, in order of arrival."""
 
     def __init__(self) -> None:
         self.waiters: collections.OrderedDict[Waiter[Slot], None] = collections.OrderedDict()
@@ -297,8 +297,8 @@ class FairQueue[Slot]:
         """Frees the slot that `waiter` was given, and moves its caller's other requests behind
         those of all other callers.
 
-        The holder's own task should call this, so that the line notices if the client has left.
-        `has_timed_out`: the holder gave up, at a time limit that includes its wait.
+        The holder's own task should call this, so that the queue notices if the client has left.
+        `has_timed_out`: the holder stopped at a time limit that includes its wait.
         """
         self.held.add(waiter.caller, -1)
         if not self.length:
@@ -318,7 +318,9 @@ class FairQueue[Slot]:
                 queue.caller_ended_s = now_s
 
     def _overtakes(self, waiter: Waiter[Slot]) -> bool:
-        """Returns whether the waiter, which has just got its slot, got it for being new."""
+        """Returns whether the waiter, which has just got its slot, was served before older requests
+        because it is newer.
+        """
         waited_s = waiter.started_s - waiter.joined_s
         if waited_s >= self._order.patient_after_s(waiter.scope, waiter.started_s):
             return False

@@ -131,7 +131,7 @@ def _zip_entry(path: bytes, mode: int, stamp: tuple[int, ...]) -> zipfile.ZipInf
 
 
 def _folders_of(prefix: bytes) -> list[tuple[bytes, int]]:
-    """The folder that a prefix with a slash at its end names."""
+    """Returns the entry for the folder that `prefix` names, if it ends with a slash."""
     return [(prefix.rstrip(b"/"), 0o040000)] if prefix.endswith(b"/") else []
 
 

@@ -143,7 +143,7 @@ class ArchiveFiles:
 
 
 def _is_on_the_way(entry: Listed, path: bytes) -> bool:
-    """Whether the entry is at `path`, below it, or a folder above it."""
+    """Returns whether the entry is at `path`, below it, or a folder above it."""
     if entry.path == path or not path or entry.path.startswith(path + b"/"):
         return True
     return not entry.is_blob and path.startswith(entry.path + b"/")

@@ -292,7 +292,9 @@ class _Work:
         return result
 
     def step(self) -> bool:
-        """Passes on the lines of one version of the file; False when all are done."""
+        """Passes the lines of one version of the file on to its earlier versions; returns False
+        when all lines are attributed.
+        """
         while self._queue:
             oid = self._queue[0][2]
             origins = self._suspects[oid]

@@ -160,7 +160,7 @@ def _content(history: History, side: Side | None) -> Content | None:
 
 
 def _listed(changes: list[Change]) -> Iterator[Change]:
-    """Yields the changes until their paths are too long together."""
+    """Yields the changes until the total length of their paths exceeds the limit."""
     left = _LISTED_BYTES_MAX
     for change in changes:
         left -= sum(map(len, {side.path for side in (change.old, change.new) if side}))
@@ -170,7 +170,9 @@ def _listed(changes: list[Change]) -> Iterator[Change]:
 
 
 def _fill(file: FileDiff, patch: bytes, lines_max: int, line_bytes_max: int) -> int:
-    """Gives a file its first lines, and returns how many they count as."""
+    """Adds the first lines of `patch` to `file`, and returns their cost against `lines_max`; a long
+    line counts as several.
+    """
     used = 0
     lines = itertools.islice(_numbered(patch), lines_max + 1)
     for (sign, old, new, whole), other in _with_counterparts(lines, line_bytes_max):

@@ -71,7 +71,7 @@ def _cuts(one: bytes, two: bytes, size: int) -> tuple[int, int]:
         if (at := two.rfind(one[end - _ANCHOR_BYTES : end], 0, size)) >= 0:
             return end, at + _ANCHOR_BYTES
 
-    # The change fills one side. The other must not go on to text that only seems to be missing.
+    # The change fills one side. The other must not extend to text that only seems to be missing.
     first, second = _change_length(one, two, size), _change_length(two, one, size)
     return (first, min(size, len(two))) if first <= second else (min(size, len(one)), second)
 

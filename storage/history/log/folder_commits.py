@@ -129,7 +129,9 @@ class _Walk:
             self.waiting[commit] = names
 
     def step(self) -> None:
-        """Moves on the names that wait at the newest commit."""
+        """Examines the newest queued commit, and passes the entries that it did not change on to
+        its ancestors.
+        """
         commit = heapq.heappop(self._queue)[1]
         names = self.waiting.pop(commit)
         if self._earlier is not None and commit == self._earlier.tip:
@@ -144,8 +146,9 @@ class _Walk:
             self._compare(commit, names)
 
     def _skip(self, line: FirstParents, rank: int, names: set[bytes]) -> bytes:
-        """Follows first parents as long as the table decides, and returns the commit at which it
-        cannot. Removes the names that it has found from `names`."""
+        """Follows first parents for as long as the table of changes suffices, and returns the first
+        commit whose trees must be compared. Removes the names that it has found from `names`.
+        """
         self._history.spend(len(names) / _NAMES_PER_STEP)
         hashes = set(map(self._hashes.__getitem__, names))
 
@@ -187,7 +190,9 @@ class _Walk:
         return number is not None and line.table.first(number) == rank
 
     def _compare(self, commit: bytes, names: set[bytes]) -> None:
-        """Moves each name to the first parent that has the same entry. The others are found."""
+        """Passes each entry on to the first parent in which it is equal. The other entries were
+        last changed by this commit.
+        """
         self._history.spend(5)  # a comparison takes as long as several steps of a log
         tree = self._tree(commit)
         del self._trees[commit]

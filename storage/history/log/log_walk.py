@@ -127,7 +127,7 @@ class _Walk:
             )
             self._wanted = set(between.new)
         # (whether the commit changed a path against those of its parents that count, parents that
-        # the walk goes on to)
+        # the walk continues with)
         self._seen: dict[bytes, tuple[bool, Sequence[bytes]]] = {}
         self._filters = bool(query.author or query.message)
         self._paths = frozenset(query.paths)
@@ -203,8 +203,9 @@ class _Walk:
             yield line.oid(rank)
 
     def _skip(self, oid: bytes, date_min: int) -> Sequence[bytes] | None:
-        """Skips `oid` and its first parents while they leave the paths alone. Returns the commits
-        to continue with, or None if `oid` has to be looked at."""
+        """Skips `oid` and its first parents while they do not change the paths. Returns the commits
+        to continue with, or None if `oid` has to be examined.
+        """
         if (found := walker_with(self._passed, oid)) is None:
             return None
         line, rank = found
@@ -284,7 +285,7 @@ class _Walk:
         return paths[0] if paths else b""
 
     def shows(self, oid: bytes) -> bool:
-        """Whether a commit that the walk came by is listed."""
+        """Returns whether the log lists a commit that the walk has visited."""
         history, query = self._history, self._query
         if query.until is not None and history.commit(oid).date > query.until:
             return False
@@ -300,7 +301,7 @@ class _Walk:
         self._history.spend()
         is_literal = not query.ignore_case and b"\nencoding " not in commit
         if is_literal and not (query.message in commit and query.author in commit):
-            return False  # as for most commits, which this spares the parsing
+            return False  # the usual case, which avoids parsing the commit
 
         headers, _, message = commit.partition(b"\n\n")
         line = _AUTHOR.search(headers)
@@ -317,7 +318,9 @@ class _Walk:
         )
 
     def _simplified(self, oid: bytes) -> tuple[bool, Sequence[bytes]]:
-        """(whether a path changed, the parents that the walk goes on to)."""
+        """Returns whether the commit changed a path, and the parents with which the walk
+        continues.
+        """
         known = self._seen.get(oid)
         if known is None:
             commit = self._history.commit(oid)

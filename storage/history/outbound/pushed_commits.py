@@ -71,7 +71,9 @@ class DescribePush(Query[Pushed]):
         return pushed
 
     def _without_list(self, history: History) -> tuple[Pushed, tuple[bytes, bytes] | None]:
-        """Also returns the old and the new commit, if those between them are to be listed."""
+        """Describes the push without its list of commits. Also returns the old and the new commit,
+        if those between them are to be listed.
+        """
         pushed = Pushed()
         try:
             tip, kind = peel(history, self.new)

@@ -1,4 +1,4 @@
-"""The worker jobs behind rules for refs: which updates are forced, and which bring a large file.
+"""The worker jobs that check rules for refs: which updates are forced, and which add a large file.
 
 Both read a repository together with packs that are verified but not yet part of it. They walk only
 the commits between old and new values, and only the trees that these commits changed.

@@ -1,7 +1,7 @@
 """Reads the fields of commits and tags of any size, shortened to what a response can show.
 
 A worker parses an object that is too large for the edge (`storage/workers/excerpts.py`). It returns
-each field one byte longer than the caller's limit, so that the caller can tell that it was cut.
+each field one byte longer than the caller's limit, so that the caller can detect truncation.
 """
 
 from __future__ import annotations
