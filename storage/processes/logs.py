@@ -278,7 +278,7 @@ def configure_logging(
     threshold = logging.getLevelNamesMapping()[level.upper()]
     root.setLevel(max(threshold, logging.INFO))
     logging.getLogger(_OURS).setLevel(threshold)
-    logging.getLogger("grpc._cython.cygrpc").addFilter(_calm_lost_caller)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_downgrade_lost_caller_error)
     # What no line shows is not looked up for each (Logging HOWTO, "Optimization"): a third of a
     # line's time, and every request writes one.
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
@@ -292,7 +292,7 @@ def warning_line(logger: logging.Logger, message: str, **values: object) -> str:
     return f"{logging.getLogger().handlers[0].format(record)}\n"
 
 
-def _calm_lost_caller(record: logging.LogRecord) -> bool:
+def _downgrade_lost_caller_error(record: logging.LogRecord) -> bool:
     """Turns gRPC's error about a caller that died during an answer into a warning without a
     traceback. No handler can catch it in every case, because gRPC sends the end itself."""
     if str(record.msg).startswith("ExecuteBatchError raised in core by servicer method"):

@@ -122,7 +122,7 @@ def assess(status: cluster_pb2.GetStatusResponse) -> Assessment:
 
     return Assessment(
         verdict=_verdict(problems),
-        problems=tuple(_of_a_cluster_given_up(with_safe_advice(problems, status), status)),
+        problems=tuple(_with_superseded_advice(with_safe_advice(problems, status), status)),
         services=tuple(services),
         next_failure=next_failure_text(status, takes_pushes=takes_pushes(services)),
     )
@@ -207,7 +207,7 @@ def _has_only_full_leaders(
     return is_low and not takes_pushes([one for one in services if one.node in voters])
 
 
-def _of_a_cluster_given_up(
+def _with_superseded_advice(
     problems: Sequence[Problem], status: cluster_pb2.GetStatusResponse
 ) -> Sequence[Problem]:
     """Replaces the problems' advice if another cluster has taken over.

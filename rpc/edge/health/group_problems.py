@@ -196,7 +196,7 @@ def _no_majority(leader: str, votes: _Votes, status: cluster_pb2.GetStatusRespon
         else "pushes and up-to-date reads fail"
     )
     what = f"no majority{_why_no_majority(votes, status)} ({votes}): {effect}"
-    return Problem(Kind.NO_MAJORITY, "critical", what, _to_a_majority(votes, status))
+    return Problem(Kind.NO_MAJORITY, "critical", what, _majority_advice(votes, status))
 
 
 def _of_next_failure(
@@ -294,7 +294,7 @@ def _why_no_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> st
     return f", because {', and '.join(causes)}" if causes else ""
 
 
-def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
+def _majority_advice(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
     """Returns the one step for a cluster without a majority."""
     wrong, empty = _without_disks(votes, status)
     full = _full_disks(votes, status)

@@ -80,7 +80,7 @@ class HealthWatch:
         self._metrics.backup.status = status.backup
         for field, gauge in self._metrics.tier.items():
             gauge.set(getattr(status.tier, field))
-        self._mind_the_clock(status)
+        self._check_clock_offset(status)
         self._readiness.note_services(assessment.services)
         self._log_change(assessment)
         self._last = HealthCheck(status, assessment, time.time())
@@ -98,7 +98,7 @@ class HealthWatch:
         if cluster_id:
             self._metrics.cluster_info.labels(cluster_id).set(1)
 
-    def _mind_the_clock(self, status: cluster_pb2.GetStatusResponse) -> None:
+    def _check_clock_offset(self, status: cluster_pb2.GetStatusResponse) -> None:
         """Records this clock's offset, and refuses pushes if the log would refuse their times."""
         own = self._node.name
         offset_s = clock_offsets_s(status.nodes).get(own, 0.0)

@@ -263,7 +263,7 @@ async def source_process(
 
     async def ask[T](request: SourceRequest[T], on_progress: Callable[[int, int], None]) -> T:
         settings = remote_settings(source, config, proxy_url)
-        return await _converse(running, settings, request, on_progress, outcome)
+        return await _exchange(running, settings, request, on_progress, outcome)
 
     try:
         async with asyncio.timeout(config.timeout_s):
@@ -312,7 +312,7 @@ def remote_settings(source: Source, config: ImportsSection, proxy_url: str) -> R
     )
 
 
-async def _converse[T](
+async def _exchange[T](
     running: _Process,
     settings: RemoteSettings,
     request: SourceRequest[T],

@@ -68,7 +68,7 @@ class SeparateForks:
         Raises: NotFound if no ref matches, and what `NewRepositories.make` raises.
         """
         path = transfer.target.path
-        rest = _Rest(self, source, path, origin, expiry)
+        rest = _LfsAndExpiry(self, source, path, origin, expiry)
         made = await self.new_repositories.created_earlier(path, origin)
         made = made or await self._copy(source, transfer, patterns, origin, rest)
         if made.source is None or made.path != path:
@@ -87,7 +87,7 @@ class SeparateForks:
         transfer: Transfer,
         patterns: Sequence[str],
         origin: Origin,
-        rest: _Rest,
+        rest: _LfsAndExpiry,
     ) -> CreatedRepository:
         new = self.new_repositories
         choice, refs = await self.reads.states.in_thread(
@@ -113,7 +113,7 @@ class SeparateForks:
 
 
 @dataclasses.dataclass(eq=False, repr=False)
-class _Rest:
+class _LfsAndExpiry:
     """Adds the LFS files and the expiry to a fork that shares no packs; an `LfsFileSource`."""
 
     parts: SeparateForks

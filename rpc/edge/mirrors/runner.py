@@ -359,7 +359,7 @@ class MirrorRunner:
 
     def _start_due(self) -> None:
         due = [
-            one for one in self._candidates() if self._due(one) and not self._sits_out_pause(one)
+            one for one in self._candidates() if self._due(one) and not self._waits_for_backoff(one)
         ]
         for is_first in {turn.is_first for turn in due}:
             runs = _Runs()
@@ -395,7 +395,7 @@ class MirrorRunner:
         has_changed = turn.counter != self._counters.get(turn.mirror.repository_id)
         return turn.mirror.direction == PUSH and has_changed and not turn.failures
 
-    def _sits_out_pause(self, turn: _Turn) -> bool:
+    def _waits_for_backoff(self, turn: _Turn) -> bool:
         """Returns whether a run should wait until its credential's pause has passed.
 
         A run that readers asked for waits only for a `Retry-After` that ends within their time.

@@ -84,7 +84,7 @@ class SentFiles:
         found = await self._run(FindServedPointers(tips, [api_url(self.url)]))
         pointers = self._unsent(found)
         try:
-            missing = await self._upload(await self._lacked(pointers))
+            missing = await self._upload(await self._missing_on_remote(pointers))
             cause = (
                 "this repository lacks them too; run `git lfs push --all` in a clone that has them"
             )
@@ -118,7 +118,7 @@ class SentFiles:
     async def _run[T](self, job: Job[T]) -> T:
         return await self.workers.run(job, self.view.describe(), self.timeout_s)
 
-    async def _lacked(self, pointers: Sequence[FoundPointer]) -> list[FoundPointer]:
+    async def _missing_on_remote(self, pointers: Sequence[FoundPointer]) -> list[FoundPointer]:
         """Asks the remote which files it lacks, so that no other is loaded from the tier."""
         lacked = []
         for batch in _batches(pointers):

@@ -177,7 +177,7 @@ class LocationResolver:
             try:
                 return root.at(history, found.path)
             except NotFound:
-                if url := _detour(history, root, found.path):
+                if url := _redirect_for_missing(history, root, found.path):
                     return url
                 raise
 
@@ -193,7 +193,7 @@ def _root(history: History, page: RepositoryPage, found: CommitAndPath) -> TreeL
     return TreeLocation(page, found.commit, revision, found.ref, root, top)
 
 
-def _detour(history: History, root: TreeLocation, path: bytes) -> str:
+def _redirect_for_missing(history: History, root: TreeLocation, path: bytes) -> str:
     """Returns the redirect for a missing path: through a symbolic link or a submodule, or to the
     nearest folder after a switch of branches.
 

@@ -167,15 +167,15 @@ class Deliverer:
 
         # If the repository has moved out of the owner's reach, the event names its former path.
         # No view of it opens there, so the message shows no commits.
-        if event.path and not self._may_hear(owner, Resource(event.path, repository_id)):
+        if event.path and not self._may_receive_events(owner, Resource(event.path, repository_id)):
             event.path = path_then
 
         for name in ("path", "old_path", "new_path"):
             path = getattr(event, name)
-            if path and not self._may_hear(owner, Resource(path, repository_id)):
+            if path and not self._may_receive_events(owner, Resource(path, repository_id)):
                 event.ClearField(name)
 
-    def _may_hear(self, owner: Identity, resource: Resource) -> bool:
+    def _may_receive_events(self, owner: Identity, resource: Resource) -> bool:
         """Returns whether the owner may read a repository and no rule bans its webhooks there."""
         try:
             self._owners.require_no_ban(owner, "webhook", resource)
