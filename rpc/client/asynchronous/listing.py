@@ -29,7 +29,9 @@ class PagedCall[Answer: Message, Row]:
     consistency: Consistency | None = None
 
     async def pages(self, token: str, later_size: int = 0) -> AsyncGenerator[Page[Row]]:
-        """Yields pages. Those after the first have `later_size`, unless the request has a size."""
+        """Fetches and yields a listing's pages from the page `token` on; pages after the first have
+        `later_size` rows, unless the request sets a size.
+        """
         request = self.request()
         request.page_token = token
         while True:
@@ -39,7 +41,7 @@ class PagedCall[Answer: Message, Row]:
                 break
             request.page_token = page.next_token
             request.page_size = request.page_size or later_size
-        if page.truncated_by:  # no other listing is ever cut
+        if page.truncated_by:  # no other listing is ever truncated
             raise codecs.truncation_error("the list of changed paths", page.truncated_by)
 
     async def all_rows(self) -> AsyncGenerator[Row]:
@@ -81,10 +83,13 @@ class Listing[Row](AsyncGenerator[Row]):
         return await self._rows.__anext__()
 
     async def asend(self, value: None, /) -> Row:
+        """Returns the next row, as the generator protocol requires."""
         return await self._rows.asend(value)
 
     async def athrow(self, *error: Any) -> Row:
+        """Raises an exception inside the generator of rows."""
         return await self._rows.athrow(*error)
 
     async def aclose(self) -> None:
+        """Closes the generator of rows, so that no more pages are fetched."""
         await self._rows.aclose()
