@@ -94,7 +94,9 @@ class BackgroundJob:
     last_error: str = dataclasses.field(default="", init=False)  # as it was logged
 
     def note_success(self) -> None:
-        """Records that the job works. A step that lasts for long calls this as it goes."""
+        """Records that the job has made progress, which resets its failure count, backoff and hang
+        timer. A long-running step calls this as it goes.
+        """
         if self.failures:
             log.info("background job works again", extra=fields(name=self.name))
         self.succeeded_at, self.failures, self.backoff_s, self.last_error = time.time(), 0, 0.0, ""
@@ -105,7 +107,7 @@ class BackgroundJob:
         """Logs and suppresses a temporary cluster error inside the `with` block, as the runner
         would after a step.
 
-        It serves a step that lasts for long, and would lose its progress by ending.
+        It serves a long-running step, which would lose its progress by ending.
         """
         try:
             yield
@@ -162,8 +164,8 @@ async def is_deletion_paused(core: Core, pause_s_max: float = math.inf) -> bool:
 
 
 async def pause(interval_s: float, changes: Changes | None, idle_since: int | None) -> None:
-    """Sleeps between two steps of a background job: for one interval, and then for further
-    intervals while the counter of state changes, `changes`, still equals `idle_since`.
+    """Sleeps between two steps of a background job: for one interval, and longer while the node's
+    state has not changed (`changes` still equals `idle_since`).
     """
     await next_tick(interval_s)
     while changes is not None and changes.number == idle_since:

@@ -43,7 +43,9 @@ class FsckRules:
         return self._git.fsck_policy(path)
 
     def take(self, git: GitSection) -> bool:
-        """Adopts a reloaded [git] section. Returns whether the rules changed."""
+        """Replaces the fsck settings with those of a reloaded `[git]` section of the configuration.
+        Returns whether the rules changed.
+        """
         before, self._git = self._git, git
         self.digest = value_digest(git.fsck)
         return before.fsck != git.fsck

@@ -1,4 +1,5 @@
-"""Resolvers for aiohttp's client, which must never use its default one in a node.
+"""DNS resolvers for aiohttp's client, which replace the default one because its lookups can hang
+the process.
 
 That one uses libuv's thread pool. Two hung lookups there block every other, and the process's exit.
 """

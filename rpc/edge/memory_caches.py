@@ -28,6 +28,8 @@ class MemoryCaches:
         self._clears.append(clear)
 
     def erase(self) -> None:
-        """Empties the registered caches."""
+        """Empties all in-memory caches that hold repository content, so that erased data does not
+        stay in memory.
+        """
         for clear in self._clears:
             clear()

@@ -1,6 +1,6 @@
 """Finds since when a user has been able to read a repository, by replaying the access history.
 
-The answer is never too early. Where the history was cut, the replay starts at the cut, and assumes
+The answer is never too early. If old history was deleted, the replay starts after it, and assumes
 the least access that the later changes allow. It ignores groups that the user has left.
 """
 
@@ -25,7 +25,7 @@ def moves_of(directory: Directory, resource: Resource) -> list[PastChange]:
 
 
 def is_undeleted_since(directory: Directory, repository_id: str, time_ms: int) -> bool:
-    """Returns whether a repository has a path, although it was deleted at or after this time."""
+    """Returns whether a repository was deleted at or after `time_ms`, but exists again."""
     moves = moves_of(directory, Resource("", repository_id))
     was_deleted = any(move.action == "release" and move.time_ms >= time_ms for move in moves)
     return was_deleted and bool(directory.rows(access.paths_of, repository_id))
@@ -68,7 +68,7 @@ class _Replay:
     def start_at_cut(
         self, subjects: tuple[str, ...], grants: list[access.GrantRow], changes: list[PastChange]
     ) -> None:
-        """Sets what has not changed since the cut as it is now, and the rest as no access."""
+        """Starts from today's values for what `changes` leave alone, else from no access."""
         self._is_enabled = not any(change.action in _OF_ACCOUNT for change in changes)
         self._subjects.update(subjects)
         self._roles = {(grant.subject, grant.scope): grant.role for grant in grants}

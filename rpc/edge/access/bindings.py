@@ -100,7 +100,9 @@ def bound_limit(directory: Directory, issuer: str, claims: Mapping[str, Any]) ->
 
 
 def claimed_label(claims: Mapping[str, Any], name_claim: str) -> str:
-    """Returns the readable name in a token's claims; empty if it has none."""
+    """Returns the display name of a JWT's subject, from the claim `name_claim`; empty if there is
+    none.
+    """
     return safe_label(next(_texts(claims, name_claim), "")) if name_claim else ""
 
 

@@ -45,7 +45,9 @@ _COMPLETE_OR_TRUST = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Defect:
-    """Something wrong with a certificate. `what` follows the words "the certificate"."""
+    """A problem with a TLS certificate, and how to fix it. `what` follows the words "the
+    certificate".
+    """
 
     what: str
     next_step: str
@@ -53,7 +55,9 @@ class Defect:
 
 
 class Authorities:
-    """The CAs that a node knows, by name."""
+    """The certificate authorities that a node trusts (the system's, the cluster's and those of
+    `ca_file`), indexed by name.
+    """
 
     def __init__(self, pem: bytes, cluster_pem: bytes = b"", system_pem: bytes = b"") -> None:
         """`pem` is the listener's `ca_file`."""
@@ -130,7 +134,9 @@ class Chain:
 
     @property
     def lacks_known_root(self) -> bool:
-        """Whether the chain reaches neither a root nor any CA that the node knows."""
+        """Whether the certificate chain includes no root certificate, and leads to no CA that the
+        node trusts.
+        """
         return self._root is None and not self.has_known_ca
 
     @property
@@ -139,7 +145,9 @@ class Chain:
         return self._path[-1].issuer.rfc4514_string()
 
     def has_ca_of(self, other: Chain) -> bool:
-        """Returns whether both chains lead to the same CA, as far as they show it."""
+        """Returns whether this certificate chain and `other` lead to the same CA, judging only by
+        the certificates that they contain.
+        """
         if _issuers(other._path[-1], self._path):  # ours only continues further
             return True
         if self._root is not None and any(_issuers(one, [self._root]) for one in other._path):
@@ -239,7 +247,9 @@ def _key_type(leaf: x509.Certificate) -> str:
 
 
 def names_of(leaf: x509.Certificate) -> list[str]:
-    """Returns a certificate's hosts. As for git and gRPC, the common name is only a fallback."""
+    """Returns the host names and IP addresses that a certificate is issued for. As for git and
+    gRPC, the common name is only a fallback.
+    """
     names = _extension(leaf, x509.SubjectAlternativeName) or []
     hosts = [str(one.value) for one in names if isinstance(one, x509.DNSName | x509.IPAddress)]
     common_names = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)

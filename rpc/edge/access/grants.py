@@ -28,7 +28,9 @@ from quorepo.storage.errors import DamagedState
 
 
 def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
-    """Returns the names whose grants count: the user (if not ""), its groups and `@anyone`."""
+    """Returns the names whose grants apply to a user: its own (unless anonymous), its groups' and
+    `@anyone`.
+    """
     if not account:
         return (ANYONE,)
     return (account, *directory.rows(access.groups_of, account), ANYONE)

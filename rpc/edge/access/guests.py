@@ -108,7 +108,7 @@ class Guests:
         SSH shows a key before it names a path. All callbacks are asked then, since a public key is
         no secret, and a yes opens only the connection.
 
-        Raises: Unauthenticated if all say no, Unavailable if a callback could not tell.
+        Raises: Unauthenticated if all say no, Unavailable if a callback gave no answer.
         """
         assert path or credential.key
         callbacks = self._covering(path)

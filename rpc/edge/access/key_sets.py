@@ -26,14 +26,18 @@ _PUBLIC_MEMBERS = ("kty", "crv", "n", "e", "x", "y")
 
 
 class Published(NamedTuple):
-    """An issuer's current keys, as PEM, and whether people can log in there."""
+    """A token issuer's current public keys, as PEM, and whether it supports OAuth's device flow for
+    logins.
+    """
 
     keys: list[str]
     has_device_flow: bool
 
 
 async def discovered_keys(sender: Sender, url: str) -> Published:
-    """Fetches what the issuer publishes now. Raises InvalidArgument."""
+    """Fetches a token issuer's current public keys through OpenID Connect discovery. Raises
+    InvalidArgument.
+    """
     what = "the issuer's discovery document"
     found = _object(await _get(sender, f"{url.rstrip('/')}/.well-known/openid-configuration", what))
     if found.get("issuer") != url:
@@ -51,7 +55,7 @@ async def discovered_keys(sender: Sender, url: str) -> Published:
 
 
 def keys_of(jwks: bytes) -> list[str]:
-    """Returns the usable keys of a JWKS as PEM, sorted so that their order is no change.
+    """Returns the usable keys of a JWKS as PEM, sorted so that a reordered set compares equal.
 
     Raises: InvalidArgument if there is none.
     """

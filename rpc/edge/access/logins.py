@@ -358,7 +358,7 @@ class Logins:
                     next_step="use another node",
                 ) from None
             if is_ours and proofs[-1].kind == "token" and not isinstance(error, RefusedCredential):
-                # The history lacks a removed user's first token, and whatever was cut from it.
+                # The history lacks a removed user's first token, and its deleted old entries.
                 raise _refusal(proofs[-1].value, "", WRONG_CREDENTIAL) from None
             raise
 

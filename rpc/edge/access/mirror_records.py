@@ -84,7 +84,8 @@ class MirrorRecord(msgspec.Struct, frozen=True):
 
     @property
     def lineage(self) -> str:
-        """The id of these settings, which changes when the mirror is reconfigured.
+        """The id of this version of a mirror's settings, which changes when the mirror is
+        reconfigured.
 
         A new credential keeps it, so that a run under way continues.
         """
@@ -142,15 +143,15 @@ def nearest_folder(directory: Directory, path: str) -> MirrorRecord | None:
 
 
 def any_forge_decides(directory: Directory) -> bool:
-    """Returns whether a forge, instead of the cluster's grants, decides who may read any folder or
-    repository.
+    """Returns whether the cluster has any mirror whose upstream forge, instead of the cluster's
+    grants, decides who may read it.
     """
     return directory.is_in_use and bool(directory.rows(any_sealed))
 
 
 def is_sealed(directory: Directory, resource: Resource) -> bool:
-    """Returns whether a repository is open only to admins and to the clients that its forge
-    admits.
+    """Returns whether a repository is a mirror that only admins, and the clients that its upstream
+    forge authorizes, may read.
     """
     return directory.is_in_use and directory.remembered(_is_sealed, directory, resource)
 
@@ -168,7 +169,9 @@ def _is_sealed(directory: Directory, resource: Resource) -> bool:
 
 
 def forge_authenticates(directory: Directory, path: str) -> bool:
-    """Returns whether a forge authenticates the clients at a normalized path."""
+    """Returns whether a normalized path belongs to a mirror whose clients are authenticated by its
+    upstream forge.
+    """
     rows = directory.rows(policies_on, MIRROR, directory.resource(path).scopes)
     return any(decoded(row.record).is_sealed for row in rows)
 
@@ -186,5 +189,5 @@ def decoded(record: bytes) -> MirrorRecord:
 
 
 def digest_of(record: bytes) -> bytes:
-    """Returns the SHA-256 of a record, which identifies one version of one mirror."""
+    """Returns the SHA-256 of a mirror's encoded settings, which identifies that version of them."""
     return hashlib.sha256(record).digest()

@@ -1,5 +1,5 @@
-"""Restricts an issuer or callback from a backup, so that a restore brings back no right that it
-lost later.
+"""Limits the settings of a token issuer or callback that are restored from a backup, so that the
+restore does not bring back rights that were revoked after the backup.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def narrowed_callback(then: bytes, later: bytes) -> bytes:
     """Returns a callback's settings from a backup (`then`), with the secret and owner of its newer
     settings (`later`).
 
-    It authenticates callers only if `later` does too. If its URL was given up since, it is stopped:
+    It authenticates callers only if `later` does too. If its URL has changed since, it is stopped:
     a removal would leave its path open.
     """
     old, new = StoredCallback.FromString(then), StoredCallback.FromString(later)

@@ -35,8 +35,8 @@ def is_past_open(directory: Directory, resource: Resource) -> bool:
 def readable_since_ms(
     directory: Directory, identity: Identity, resource: Resource, created_ms: int
 ) -> int:
-    """Returns the cutoff for reading objects by id: this caller gets only those that a visible ref
-    has reached since that time.
+    """Returns the time that limits which git objects a caller may read by id: it gets only objects
+    that were reachable from a visible ref at or after that time.
 
     It is 0 if the caller may read the past. `created_ms` is the repository's.
     """
@@ -88,7 +88,7 @@ def _own_access_times(
 
 
 def past_change(resource: Resource, *, is_open: bool, to_anyone: bool) -> ChangeAccess:
-    """Returns the change that opens or closes a repository's past."""
+    """Builds the access change that allows or forbids reading a repository's past states."""
     setting = _CLOSED if not is_open else _TO_ANYONE if to_anyone else _TO_READERS
     policy = SetPolicy(
         kind=PAST, scope=resource.repository_id, record=setting.encode(), summary=setting

@@ -36,8 +36,8 @@ class OutboundPolicy:
             return f"this node's core does not answer: {error.message}"
 
     async def known_reason(self, *, learner_may: bool = False) -> str:
-        """Returns why this node must not call other servers, and raises QuorepoError if the core
-        does not answer.
+        """Returns why this node must not call webhooks, mirrors or issuers, or "" if it may; unlike
+        `reason`, it raises QuorepoError if the core does not answer.
         """
         if self.is_rehearsal:
             return "this cluster is a rehearsal"

@@ -1,5 +1,5 @@
-"""Checks that the JWT claims which a binding requires admit only one account's CI jobs, and not
-everybody's on that platform.
+"""Checks that a binding (a mapping from JWT claims to rights) matches the CI jobs of specific
+accounts only, and not those of every user of the CI platform.
 
 Anybody gets tokens from GitHub, gitlab.com and Buildkite, so only claims that are known to name an
 owner count there. For another issuer an unknown claim counts too, because only its admin knows the
@@ -62,8 +62,8 @@ def is_known(issuer_url: str) -> bool:
 
 
 def owner_examples(issuer_url: str) -> tuple[str, str]:
-    """Returns examples of claims and of a glob that identify an account at this issuer, for an
-    error message.
+    """Returns, for an error message, examples of the JWT claims that identify an account at this
+    token issuer, and of a glob that matches one account.
     """
     if urlsplit(issuer_url).hostname == _BUILDKITE:
         return "organization_id, organization_slug", "organization:acme:*"
@@ -71,7 +71,8 @@ def owner_examples(issuer_url: str) -> tuple[str, str]:
 
 
 def names_an_owner(condition: access_pb2.ClaimCondition, issuer_url: str) -> bool:
-    """Returns whether a claim's condition limits tokens to certain accounts at the issuer.
+    """Returns whether a condition on a JWT claim matches only the tokens of specific accounts at
+    the issuer, such as one GitHub organization.
 
     Every value and every glob must do so, because a token needs to match only one.
     """

@@ -107,13 +107,14 @@ class Owners:
         needs: Action | None = None,
         webhook_id: str = "",
     ) -> Identity:
-        """Returns the current identity of the owner in `record`, who must still be an admin.
+        """Returns the current identity of the user who owns a callback, webhook or mirror (encoded
+        in `record`), and raises unless that user is still an admin of the resource.
 
         `needs`: a narrower grant can take this right from an admin of a folder above.
 
         Raises:
             PermissionDenied: the owner's right has ended, or a rule bans it; the message says why.
-            Unavailable: this node cannot tell.
+            Unavailable: this node cannot determine that now.
         """
         if self._directory.is_stale:
             raise Unavailable("this node has not reached a majority within auth.stale_max_s")

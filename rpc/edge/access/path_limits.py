@@ -18,7 +18,8 @@ Ban = Literal["no_callbacks", "no_webhooks", "no_mirrors", "close_past"]
 
 
 def listed_rule(path: str, pattern: str, record: bytes) -> Rule:
-    """Decodes a stored rule, and fills in its paths for a listing.
+    """Decodes a stored rule for an API listing, and fills in the path on which it is set and its
+    ref pattern.
 
     A record has no repository's path, which a rename changes.
     """

@@ -58,7 +58,9 @@ def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
 
 
 def may_overlap(one: str, other: str) -> bool:
-    """Returns whether a ref might match both patterns of a token. Only False is certain."""
+    """Returns whether some ref name might match both of these ref patterns from tokens. Only False
+    is certain.
+    """
     for literal, pattern in ((one, other), (other, one)):
         if is_literal(literal):
             name = prefixes_of(literal, with_tags=False)[0]
@@ -68,19 +70,25 @@ def may_overlap(one: str, other: str) -> bool:
 
 
 def meant_by(pattern: str) -> list[str]:
-    """Translates a pattern from another tool's syntax into ours; returns [] if it cannot."""
+    """Translates a ref pattern from another tool's syntax, such as a regex, into quorepo's
+    patterns; returns [] if it cannot.
+    """
     meant = translated(pattern) if len(pattern) <= _PATTERN_BYTES_MAX else []
     return meant if all(map(_is_valid, meant)) else []
 
 
 def is_all_hidden(pattern: str, hidden: tuple[bytes, ...]) -> bool:
-    """Returns whether a token's pattern matches only refs of `git.hidden_refs`."""
+    """Returns whether a token's ref pattern matches only refs below the `hidden` prefixes
+    (`git.hidden_refs`).
+    """
     start = prefixes_of(pattern, with_tags=False)[0]
     return is_hidden(start if is_literal(pattern) else start + b"*", hidden)
 
 
 def advice_on(pattern: str) -> str:
-    """Suggests our patterns for one in another tool's syntax; empty if there are none."""
+    """Returns a hint for an error message, which translates a ref pattern from another tool's
+    syntax into quorepo's; empty if there is no translation.
+    """
     meant = " and ".join(map(repr, meant_by(pattern)))
     return meant and f"if that is another tool's syntax, use {meant}"
 

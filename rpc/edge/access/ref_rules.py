@@ -56,7 +56,8 @@ class RefRule:
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
 
     def satisfies(self, other: RefRule) -> bool:
-        """Returns whether commits that this rule accepted also satisfy the signature rule `other`.
+        """Returns whether this rule requires signed commits at least as strictly as `other`, so
+        that the commits that it accepted also satisfy `other`.
 
         It must be set from at least as high, and accept API commits of no further pushers.
         """
@@ -74,7 +75,7 @@ class RefRule:
 
     @property
     def protects_only_files(self) -> bool:
-        """Whether the rule protects files, and leaves its refs free otherwise."""
+        """Whether the rule's only protection is that it restricts who may change certain files."""
         protections = [name for name in fields_with(Trait.PROTECTS) if getattr(self, name)]
         return protections == ["protected_files"]
 
@@ -86,7 +87,9 @@ class RefRule:
 
     @property
     def cache_failures(self) -> list[str]:
-        """The cases in which this rule would make fetches from a forge's cache fail."""
+        """The texts, for a warning, that say when this rule would make fetches fail if it applied
+        to a cache of a forge.
+        """
         is_exempt = {"pushers": self.may_push, "protected_files": self.may_edit}
         return [
             RESTRICTIONS[name].fails_cache
@@ -96,7 +99,9 @@ class RefRule:
 
     @property
     def starts(self) -> list[bytes]:
-        """The ref name prefixes that cover the pattern: every matching ref begins with one."""
+        """The literal prefixes of the rule's ref pattern: every ref that matches begins with one of
+        them.
+        """
         return prefixes_of(self.pattern) if self.pattern else [b""]
 
     @property
@@ -106,7 +111,7 @@ class RefRule:
 
     @property
     def is_for_history(self) -> bool:
-        """Whether the pattern can match a branch or a tag."""
+        """Whether the rule's ref pattern can match a branch or a tag."""
         return bool(self.pattern) and any(
             start.startswith(kind) or kind.startswith(start)
             for start in prefixes_of(self.pattern)
@@ -171,7 +176,8 @@ def rules_for(
     claims_restore: bool = False,
     overrides_rules: bool = False,
 ) -> tuple[RefRule, ...]:
-    """Returns the rules for this caller, by what this node knows now.
+    """Returns the ref protections and size limits that apply to a caller on a repository, according
+    to this node's current state.
 
     The stored rules keep only their sizes for an admin of `/` whose push says that it restores a
     copy (`claims_restore`), or whose request asks for that (`overrides_rules`).
@@ -218,8 +224,8 @@ def _is_delegated(identity: Identity) -> bool:
 
 
 def for_unreviewed(rule: RefRule) -> RefRule:
-    """Returns a rule without the caller's right to edit protected files, for commits that others
-    made.
+    """Returns a copy of a rule in which the caller is not allowed to edit protected files, for
+    checking commits that somebody else wrote.
     """
     if rule.protected_files and rule.may_edit:
         return dataclasses.replace(rule, may_edit=False, needs_acceptance=True)

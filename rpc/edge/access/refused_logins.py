@@ -117,7 +117,9 @@ class RefusedLogins:
 
 
 def network_of(client: str) -> str:
-    """Returns the key that refusals are counted under: an address, or an IPv6 network."""
+    """Returns the key under which a client's refused logins are rate-limited: its IPv4 address, or
+    its IPv6 network.
+    """
     if ":" not in client:
         return client
     try:

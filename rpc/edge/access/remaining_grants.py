@@ -40,8 +40,8 @@ def reaching(
 
 
 def reaching_as_group(connection: Connection, user: str, group: str) -> list[tuple[GrantRow, str]]:
-    """Returns a user's grants, with their paths, on the repositories and folders where `group` has
-    a role too.
+    """Returns the grants, with their paths, that give `user` access to the repositories and folders
+    on which the user group `group` has a role.
     """
     resources = [
         Resource(path, "" if grant.scope.endswith("/") else grant.scope)

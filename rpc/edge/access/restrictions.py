@@ -1,4 +1,5 @@
-"""Keeps excluded users out when a repository is forked, moved, undeleted or pushed again.
+"""Keeps users who were denied access to a repository denied when it is forked, moved, undeleted or
+pushed again.
 
 `cluster/state/role_changes.py` finds who would gain a role. This module decides for each operation
 which gains it refuses, prevents with a grant, or reports.
@@ -48,8 +49,8 @@ class Transfer:
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
-        """Writes the grants that keep users who were denied the original repository out of its fork
-        or new location, before that gets its path.
+        """Copies the grants that deny users a repository to its fork or new location, before that
+        becomes visible at its path.
 
         Raises Unavailable.
         """
@@ -112,13 +113,15 @@ class Restrictions:
         return transfer
 
     def check_undeletion(self, identity: Identity, transfer: Transfer) -> None:
-        """Raises PermissionDenied if the caller may not undelete into a more public folder."""
+        """Raises PermissionDenied if undeleting a repository at the target path would give the
+        public (`@anyone`) a higher role, and the caller may not grant that.
+        """
         what = f"restore {transfer.source.path!r} as {transfer.target.path!r}"
         self._check_public(identity, transfer.gains, what)
 
     async def of_push(self, identity: Identity, path: str) -> Transfer | None:
-        """Works out which denied users must stay denied when a push recreates a deleted
-        repository's path, and so may bring back its history.
+        """Works out which users must stay denied when a push creates a repository at the path of a
+        deleted one, whose history the push may bring back.
 
         Returns None if that repository is gone. Raises PermissionDenied, Unavailable.
         """
@@ -190,16 +193,16 @@ class Restrictions:
             return [f"could not check who has access to {target.path!r} ({error.message})"]
 
     def preview(self, identity: Identity, transfer: Transfer) -> list[str]:
-        """Returns warnings on who would stay excluded and who would gain access by a planned
-        move.
+        """Returns the warnings for a dry run of a repository's move: that denied users would stay
+        denied, and who would gain access.
         """
         kept = f"{transfer.target.path!r} keeps the restrictions of {_source(transfer)}"
         gained = self._gain_warnings(identity, transfer, transfer.target)
         return [kept, *gained] if transfer.kept else gained
 
     def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
-        """Returns warnings on the users who are denied a still empty repository because they were
-        denied its predecessor at that path.
+        """Returns warnings for the first push to an empty repository, about the users who cannot
+        access it because a deleted repository at the same path denied them.
 
         Such a repository is created ahead of the push by git-lfs, which shows no message.
 

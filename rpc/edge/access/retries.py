@@ -64,8 +64,8 @@ class Retries:
     async def serve[T](
         self, handler: Callable[[], Awaitable[T]], request: Any, ctx: RequestContext
     ) -> T:
-        """Runs an API call's handler, and runs it again if it refuses a retry whose first attempt
-        was applied.
+        """Runs an API call's handler; if that fails although an earlier attempt with the same
+        request id was applied, runs it once more to get the stored result.
 
         The earlier attempt may have been applied while the handler ran, so the second run can give
         the first answer. If that run refuses too, this raises AppliedBefore.
@@ -91,8 +91,8 @@ class Retries:
                     raise
 
     async def refuse_forgotten(self, identity: Identity, request_id: str | bytes) -> None:
-        """Raises RequestExpired if the request's stored result may have been dropped by a jump of
-        log time.
+        """Raises RequestExpired if a forward jump of the log time may have deleted the result of an
+        earlier attempt with this request id.
 
         The handler would take the earlier attempt's effects for a reason to refuse.
         """
@@ -117,7 +117,8 @@ class Retries:
         in_storage: bool = True,
         request_digest: bytes = b"",
     ) -> QuorepoError:
-        """Returns the error to report for a failed change, usually with the request id added.
+        """Returns the error to send to the client for a failed write: usually `error` with the
+        request id added, or another if an earlier attempt was or may have been applied.
 
         That is AppliedBefore if the caller's request was applied, and its repository or right is
         gone since. A node that cannot serve an applied request says OutcomeUnknown, since another
@@ -172,7 +173,7 @@ class Retries:
     ) -> QuorepoError:
         """Returns AppliedBefore if the caller's request has a stored result, and else `error`.
 
-        If this node cannot tell, it returns the cause. A caller who reads all repositories gets
+        If this node is unsure, it returns the cause. A caller who reads all repositories gets
         that only for a damaged state.
         """
         states = self.reads.states
@@ -248,8 +249,8 @@ class Retries:
         return origin.actor in [one.actor for one in await self._results_in(origin, repository_id)]
 
     async def check_stored_result(self, origin: Origin, repository_id: str) -> None:
-        """Raises unless the caller may see the stored result for its request id in a repository. It
-        may be called after a write.
+        """Raises unless the caller may see the result that a repository stores under its request
+        id. It may be called after a write.
 
         It also refuses the answer to a different request. Raises Rejected,
         OutcomeUnknown.

@@ -113,7 +113,7 @@ class StandardClaims(BaseModel):
 
 
 class IssuedClaims(StandardClaims, AccessClaims):
-    """The claims of an external issuer's token that lists its own permissions."""
+    """The claims of an external issuer's JWT that itself lists the permissions that it gives."""
 
 
 class JobClaims(StandardClaims):
@@ -133,7 +133,7 @@ class RefusedToken(Unauthenticated):
 
     def __init__(self, message: str, *, next_step: str = "", actor: str = "") -> None:
         super().__init__(message, next_step=next_step)
-        # The audit cuts a long text, and the cause must stay.
+        # The audit truncates a long text, and the cause must stay.
         self.why = f"{actor[:200]}: {message}" if actor else message
 
 
@@ -262,7 +262,7 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> MintedClaims:
 
 
 def sign(claims: MintedClaims, key: bytes) -> str:
-    """Returns the token with these claims."""
+    """Encodes the claims as a JWT, signed with the cluster's key."""
     return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), _own_key(key))
 
 
@@ -277,7 +277,9 @@ def derived_key(secret: bytes, purpose: bytes) -> bytes:
 
 @functools.lru_cache(maxsize=8)
 def cipher(secret: bytes, purpose: bytes) -> Fernet:
-    """Returns a cipher that encrypts and signs the tokens that hold a caller's own credential."""
+    """Returns a Fernet cipher whose key is derived from `secret` and `purpose`, to encrypt a
+    caller's credential inside a cookie, URL or LFS token.
+    """
     return Fernet(base64.urlsafe_b64encode(derived_key(secret, purpose)))
 
 

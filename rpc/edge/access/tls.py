@@ -218,7 +218,9 @@ class ListenerCertificate:
     # ---- changes
 
     def job(self) -> BackgroundJob:
-        """Returns the job that reloads changed files, renews in time, and warns before expiry."""
+        """Returns the background job that reloads a port's TLS certificate when its files change,
+        renews it when due, and warns before it expires.
+        """
         return BackgroundJob(
             f"{self.name} certificate", self.check.run, CHECK_INTERVAL_S, starts_immediately=True
         )

@@ -80,7 +80,9 @@ class FileUsers:
         return self._identities.get(proof)
 
     def with_token(self, user: str, digest_start: bytes) -> Identity | None:
-        """Returns the user if the digest of its token still has this prefix."""
+        """Returns the identity of `user` if the SHA-256 of its token begins with `digest_start`;
+        else None.
+        """
         digest = self._digests.get(user, b"")
         return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
 
@@ -114,8 +116,10 @@ class UsersFile:
         )
 
     async def refresh(self) -> None:
-        """Reloads the file once it has stayed the same between two checks. A half-written file may
-        be valid, and would end the connections of the users in its other half."""
+        """Reloads the users file if it has changed, but only once it is the same in two checks in a
+        row. A half-written file may be valid, and would end the connections of the users in its
+        other half.
+        """
         before = self._seen
         self._seen = await self._stamps()
         retries = self.problem and time.monotonic() > self._retry_at
@@ -152,7 +156,9 @@ def load_users(path: Path) -> FileUsers:
 
 
 def ignored_users(path: Path) -> list[str]:
-    """Returns a warning for each user whose token is a public key. Raises ConfigError."""
+    """Returns a warning for each user in the users file who is ignored, because a public key was
+    written in place of a token. Raises ConfigError.
+    """
     return [
         f"auth.tokens_file: user {user!r} is ignored, because its token is a public key; write "
         f'"{user}" = {{ role = "read", ssh_keys = ["KEY"] }}, which reads all repositories'

@@ -90,8 +90,8 @@ class Query(NamedTuple):
 
 
 class Scan(NamedTuple):
-    """The records that one group's history or one set of audit files contributes to a page of the
-    audit, and the sort key at which reading stopped.
+    """A partial page of audit records from one source (a Raft group's history, or a node's audit
+    files), and the key at which reading stopped.
     """
 
     found: list[tuple[Key, Entry]]

@@ -88,8 +88,8 @@ class AuditedRequest(RequestContext):
             raise after_proposal(exception[0]) from exception[0]
 
     def authorize_proposal(self, command: log_pb2.Command, request_digest: bytes = b"") -> None:
-        """Extends the base method: adds the id of the caller's token to the command, so that the
-        history records it.
+        """Checks that the request may still propose a Raft command, and adds the id of the caller's
+        token to it for the audit.
         """
         identity = self.identity
         # A change of the members has no level, must not get one, and is not in the history.
@@ -149,7 +149,9 @@ class AuditedRequest(RequestContext):
         (trail.reads if user else trail.public_reads).count(entry, self.identity.minted_by or user)
 
     def note_change(self, change: Change) -> None:
-        """Adds a finished write request's reads and refusals to the audit trail."""
+        """Records in the audit which repositories a finished write request read from, and whether
+        it was refused.
+        """
         if change.outcome == "applied" and self.is_read:
             self._read(*self._auditor.resource(self._path_of(change)))
 

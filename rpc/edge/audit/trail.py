@@ -73,7 +73,7 @@ class AuditCounter:
             counted[0] = min(counted[0], max(front_ms, self._taken_ms))
 
     def take(self) -> _Batch:
-        """Returns the entries counted so far in order of time, and starts a new batch."""
+        """Removes and returns the buffered audit records with their counts, oldest first."""
         batch = dict(sorted(self._batch.items(), key=lambda item: item[1][0]))
         self._batch = {}
         self._taken_ms = self._clock_ms()
@@ -81,8 +81,8 @@ class AuditCounter:
         return batch
 
     def lost(self, batch: _Batch) -> None:
-        """Adds an entry, at the start of the next batch, that records how many requests were lost
-        with a batch that could not be written.
+        """Records in the audit how many requests are missing from it because `batch` could not be
+        written to disk.
         """
         times, counts = zip(*batch.values(), strict=True)
         gap = Entry(action=_LEFT_OUT, detail="the node could not write its files")
@@ -115,8 +115,8 @@ class AuditTrail:
         self.collect: Callable[[], Awaitable[None]] | None = None  # brings the fronts' requests
 
     def divert(self, forward: Callable[[str, Entry, str, int], None]) -> None:
-        """Passes each audit record to `forward`, with the name of its `AuditCounter`, instead of
-        counting it here; fronts do this because only the edge writes the audit files.
+        """Makes a front pass its audit records to `forward` instead of buffering them, because only
+        the edge writes the audit files.
         """
         for name, counter in self.counters.items():
             counter.forward = functools.partial(forward, name)

@@ -1,4 +1,5 @@
-"""Stores audit entries in rotating private files, one on each line. Blocks; has one writer.
+"""Stores audit entries as JSON lines in rotating files that only their owner can read. Blocks; has
+one writer.
 
 Each file is in order of time, so a reader finds its start by bisection. A line *begins* with its
 newline: a line that a crash or a full disk tore never swallows the next. Its last member is the
@@ -55,7 +56,9 @@ class FileSet:
         self._changing = threading.Lock()  # a scan must not take a running write for damage
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Adds entries, and removes the oldest files to stay within the size limit."""
+        """Appends entries to the audit files, and deletes the oldest files to stay within the size
+        limit.
+        """
         with self._changing:
             self._append(entries)
 
@@ -95,7 +98,7 @@ class FileSet:
         self._newest_ms = newest_ms
 
     def scan(self, node: str, query: Query) -> FileScan:
-        """Returns a page of matching entries."""
+        """Reads one page of the audit entries that match `query` from these audit files."""
         with contextlib.ExitStack() as stack:
             with self._changing:
                 files = {

@@ -219,7 +219,8 @@ class Sender:
             yield
 
     async def get(self, url: str, timeout_s: float, bytes_max: int) -> bytes:
-        """Fetches a URL under the address checks of callbacks.
+        """Sends an HTTP GET and returns the response body; like a callback, it may connect only to
+        allowed addresses.
 
         Raises Unavailable, whose message is the reason.
         """
@@ -232,7 +233,9 @@ class Sender:
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, timeout_s: float
     ) -> None:
-        """Posts a body, and reads no answer. Raises NotDelivered unless the status is 2xx."""
+        """Sends an HTTP POST, as for a webhook, and ignores the response body. Raises NotDelivered
+        unless the status is 2xx.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 await self._request(urlsplit(url), headers, body, timeout_s, 0)

@@ -102,7 +102,9 @@ class Preview:
             del readers[token_digest(token)]
 
     async def view(self) -> RepositoryView:
-        """Returns the preview's view, built once. Raises Unavailable if a pack left this node."""
+        """Returns a readable view of the repository with the pending change applied; the first call
+        builds it. Raises Unavailable if a pack left this node.
+        """
         if self._making is None:
             self._making = self._previews.tasks.spawn(
                 self._previews.reads.states.in_thread(self._make), "preview"
@@ -236,7 +238,9 @@ class PreviewReader:
         return self.now()
 
     async def view(self, path: str) -> RepositoryView:
-        """Returns the preview's view, if the normalized `path` is the preview's."""
+        """Returns the view of the previewed repository, and raises RepositoryNotFound if the
+        normalized `path` names any other.
+        """
         self.now()
         if path != self.preview.path:
             raise RepositoryNotFound(path)

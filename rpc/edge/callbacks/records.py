@@ -61,7 +61,9 @@ def record_of(callback: callback_pb2.Callback, secret: str, owner: bytes = b"") 
 
 
 def callbacks_on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback]:
-    """Returns the callbacks on exactly these scopes, in their order."""
+    """Returns the callbacks that are set directly on these repositories or folders, in the order of
+    `scopes`.
+    """
     return directory.remembered(_on, directory, scopes) if directory.is_in_use else []
 
 

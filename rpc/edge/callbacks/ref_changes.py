@@ -53,7 +53,7 @@ class Callbacks:
         change's preview. Returns the first refusal's text, or "" if all approve.
 
         Raises:
-            Unavailable: no callback said no, and a callback could not tell.
+            Unavailable: no callback said no, and a callback gave no answer.
         """
         with contextlib.closing(pending.preview):
             return await first_refusal(self._ask(callback, pending) for callback in callbacks)

@@ -108,7 +108,9 @@ class Core(Protocol):
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
     ) -> core_pb2.RenewLeasesResponse:
-        """Extends the leases that keep repositories in use from being evicted; see core.proto."""
+        """Renews the time-limited pins that keep this node from evicting the packs of repositories
+        in use; see core.proto.
+        """
 
     async def evict(
         self, request: core_pb2.CoreEvictRequest, timeout_s: float
@@ -136,7 +138,9 @@ class Core(Protocol):
         """Returns the status of the core and of every group; see `CoreClient.status`."""
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
-        """Tells the core which users this edge accepts, for the node's status."""
+        """Reports the state of this edge's authentication, such as the users in its users file, to
+        the core, which includes it in the node's status.
+        """
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
@@ -149,7 +153,9 @@ class Core(Protocol):
         """Asks which node listens at a peer address; see `CoreClient.identify_node`."""
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Starts or reports every node's verification of its packs; see `CoreClient.verify`."""
+        """Returns the status of the check of all packs on every node, and first starts one if
+        `start` is set; see `CoreClient.verify`.
+        """
 
     async def transfer_leader(
         self, group: int, to_node: str, timeout_s: float
@@ -373,8 +379,8 @@ class CoreClient:
     async def renew_leases(
         self, request: core_pb2.RenewLeasesRequest, timeout_s: float
     ) -> core_pb2.RenewLeasesResponse:
-        """Extends the leases that keep repositories in use from being evicted, and reports those
-        that were lost. Raises Unavailable without a core.
+        """Renews the time-limited pins that keep this node from evicting the packs of repositories
+        in use, and reports the pins that were lost. Raises Unavailable without a core.
         """
         return await self._until_answered(
             lambda deadline: self._stub.RenewLeases(request, timeout=deadline.left_s()), timeout_s
@@ -437,8 +443,9 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
-        """Tells the core which users this edge accepts, for the node's
-        status. Raises Unavailable."""
+        """Reports the state of this edge's authentication, such as the users in its users file, to
+        the core, which includes it in the node's status. Raises Unavailable.
+        """
 
         async def call(deadline: _Deadline) -> None:
             await self._calls.call(request, deadline.left_s())
@@ -507,7 +514,9 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Starts or reports every node's verification of its packs. Raises Unavailable."""
+        """Returns the status of the check of all packs on every node, and first starts one if
+        `start` is set. Raises Unavailable.
+        """
 
         async def call(deadline: _Deadline) -> core_pb2.CoreVerifyResponse:
             answer: core_pb2.CoreVerifyResponse = await self._stub.Verify(
@@ -567,7 +576,7 @@ class CoreClient:
         timeout_s: float,
         pause_s: float = _RETRY_PAUSE_S,
     ) -> Response:
-        """Repeats a harmless call until it is answered or the deadline is over."""
+        """Retries an idempotent call until it is answered or the deadline has passed."""
         deadline = _Deadline(timeout_s)
         while True:
             if not await self._connected(deadline):

@@ -1,4 +1,6 @@
-"""Follows the history once for all watchers, and wakes only those that a change may concern."""
+"""Reads new repository events once for all watchers, and wakes only the watchers that may be
+interested in them.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +74,8 @@ class EventFeed:
                 self.shared_reads.invalidate()  # frees its memory
 
     def subscribe(self, watcher: Watcher) -> None:
-        """Subscribes a watcher to its topics (repository ids, paths or grant holders), so that
-        later changes that match one wake it. The watcher must then read to the end of the history.
+        """Subscribes a watcher to the repositories, paths or users that its stream covers, so that
+        their later changes wake it. The watcher must then read to the end of the history.
         """
         self._topics.put(watcher, topics := watcher.stream.topics())
         if PUBLIC in topics:
@@ -82,8 +84,8 @@ class EventFeed:
         watcher.due.clear()
 
     def check_topics(self, watcher: Watcher) -> None:
-        """Wakes a watcher, so that it reads again from its own cursor, if its permissions have
-        changed which repositories it must subscribe to.
+        """Wakes a watcher if a change of its permissions has changed which repositories it may see,
+        so that it subscribes again and resumes from its own cursor.
         """
         if watcher.stream.topics() != self._topics.keys_of[watcher]:
             watcher.quiet_until = None

@@ -25,8 +25,8 @@ _COUNTER_MAX = 2**62
 def in_order(
     rows: Sequence[TransactionRow], reached: int, renames: Sequence[PathChange], mark: LogPosition
 ) -> tuple[list[TransactionRow | PathChange], int]:
-    """Merges a page of transactions and a page of renames into one order, stopping where a later
-    page could still contribute an earlier event.
+    """Merges a page of transactions and a page of renames into one ordered list of events, and
+    leaves out the tail whose order depends on pages not yet read.
 
     Args:
         rows: all transactions from `mark` up to the log index `reached`.

@@ -80,9 +80,9 @@ def current_location(
 def topics_of(
     keys: set[str], storage: Connection, directory: Connection, *, with_readers: bool
 ) -> set[str]:
-    """Returns the subscription keys (*topics*) whose watchers must wake when the repositories with
-    the ids `keys` change: their ids, present and former paths, parent folders and, optionally,
-    grant holders.
+    """Returns the keys (*topics*) under which changes of the repositories with the ids `keys` are
+    published to watchers: ids, present and former paths, parent folders and, if `with_readers`, the
+    users and groups with grants.
     """
     paths = set[str]()
     for key in keys:
@@ -114,8 +114,8 @@ class EventPaths:
         self._visible_repositories = visible_repositories
 
     def topics(self, identity: Identity) -> set[str]:
-        """Returns the subscription keys (*topics*: repository ids, paths or grant holders) for a
-        user's watch; every event that the user may see has at least one of them.
+        """Returns the keys (*topics*) that a user's event stream subscribes to, such as repository
+        ids, paths or group names; every event that the user may see has one of them.
         """
         for limit in reversed(identity.limits):
             parts = limit.parts or (limit,)

@@ -70,7 +70,9 @@ class Position(NamedTuple):
 
     @property
     def entries(self) -> int:
-        """The total number of entries in both Raft logs before this position."""
+        """The number of Raft log entries that an event stream has read, summed over the storage and
+        directory groups.
+        """
         return self.cursor.transactions.done + self.directory_index
 
 
@@ -137,7 +139,7 @@ class EventStream:
 
     @property
     def position(self) -> Position:
-        """How far the stream has come."""
+        """How far this stream has read in the two Raft logs."""
         return Position(self.cursor, self.directory_index, self._time_ms)
 
     def skip_to(self, position: Position) -> None:
@@ -150,8 +152,8 @@ class EventStream:
         self.directory_index = max(self.directory_index, position.directory_index)
 
     def topics(self) -> set[str]:
-        """Returns the stream's subscription keys (*topics*: repository ids, paths or grant
-        holders); every event of the stream has at least one of them.
+        """Returns the keys (*topics*) that this event stream subscribes to, such as repository ids,
+        paths or group names; each of its events has one of them.
         """
         return {self._only} if self._only else self._event_paths.topics(self._who())
 
@@ -184,9 +186,8 @@ class EventStream:
         self._advance(GROUP_STORAGE, max(mark.log_index, page.reached))
 
     async def skim(self, with_paths: Callable[[], bool], *, with_readers: bool) -> set[str]:
-        """Advances past the next page of events, and returns only the keys that select which
-        watchers to wake: the changed repositories' ids and, if `with_paths()`, their paths and
-        folders.
+        """Skips the next page of events, and returns only what changed, so that the right watchers
+        can be woken: repository ids and, if `with_paths()`, paths and folders.
         """
         page = await self._read_page(with_paths)
         self._note_read(page)
@@ -238,9 +239,9 @@ class EventStream:
     async def _history_rows[T](
         self, query: Callable[[Connection, int], T], limit: int, count_of: Callable[[T], int]
     ) -> tuple[T, int]:
-        """Returns `query(storage, limit)`, and the log index up to which the history was cut.
+        """Returns `query(storage, limit)`, and the log index up to which history was deleted.
 
-        A cut can overtake a slow watcher at any time. Most results have a row or two, which cost
+        Deletion can always overtake a slow watcher. Most results have a row or two, which cost
         less than a switch of threads. So it first asks for a few rows on the event loop.
         """
 
@@ -358,7 +359,7 @@ class EventStream:
             return ref_change_page(storage, row.repository_id, row.counter, start - 1, limit)
 
         changes, cut_index = await self._history_rows(query, _CHANGES_PER_MESSAGE + 1, len)
-        if not changes:  # a cut may have taken them since the row was read
+        if not changes:  # they may have been deleted since the row was read
             check_kept(row.log_index - 1, cut_index)
         return changes
 

@@ -1,4 +1,4 @@
-"""Lets the watchers that one event wakes read it from the state once.
+"""Caches database reads briefly, so that the many watchers that one event wakes share one read.
 
 A result is reused only while a new read would give the same. Two things end that: the core counts a
 change, or the feed wakes watchers. The second is needed because the feed can see a change before

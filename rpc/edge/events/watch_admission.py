@@ -1,6 +1,6 @@
 """Paces watchers, so that other requests do not wait behind thousands of them.
 
-All watchers come back at once after a restart, and one event can wake all of them.
+All watchers reconnect together after a restart, and one event can wake all of them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class WatchPace:
         self._turn = asyncio.Lock()
 
     def of(self, user: str) -> Callable[[], Awaitable[None]]:
-        """Returns the function that a watch of this user awaits before it prepares a message."""
+        """Returns an async function that waits for this user's turn to prepare the next message of
+        an event stream.
+        """
         return partial(self._wait, self._first_of_user.for_caller(user))
 
     async def _wait(self, first_of_user: asyncio.Lock) -> None:

@@ -36,8 +36,8 @@ class Conversation:
         self._push, self._push_until = (user, path), time.monotonic() + _PUSH_FOLLOWS_S
 
     def is_expected_push(self, user: str, path: str) -> bool:
-        """Records that a push has arrived, and returns whether it may reuse the advertisement's
-        read index.
+        """Records that a push has arrived, and returns whether it closely follows this connection's
+        ref advertisement, so that it needs no new read index.
         """
         is_expected = self._push == (user, path) and time.monotonic() < self._push_until
         self.begin()

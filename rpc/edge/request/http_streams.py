@@ -19,7 +19,9 @@ _REST = re.compile(r"bytes=0*[1-9][0-9]*-")
 
 
 def stream_refusal(request: web.Request) -> str:
-    """Returns why this request must not get a response of unknown length; empty if it may."""
+    """Returns why a response without Content-Length is unsafe for this request, as over HTTP/1.0;
+    empty if it is safe.
+    """
     if _has_hop_in_http_1_0(request):
         return (
             "over HTTP/1.0 a truncated response looks complete: use HTTP/1.1, in each proxy too "
@@ -34,7 +36,7 @@ def stream_refusal(request: web.Request) -> str:
 
 
 def _has_hop_in_http_1_0(request: web.Request) -> bool:
-    # A front relays with HTTP/1.1, and tells its client's version.
+    # A front relays with HTTP/1.1, and passes on its client's version.
     if request.version < HttpVersion11 or request.get_extra_info("is_http_1_0"):
         return True
     return any(map(_VIA_1_0.search, request.headers.getall("Via", ())))
@@ -59,7 +61,9 @@ async def reset_unless_completed(request: web.Request) -> AsyncIterator[None]:
 
 
 async def flush(request: web.Request) -> None:
-    """Waits until the transport of a connection without TLS holds no byte."""
+    """Waits until the write buffer of the request's connection is empty; only for connections
+    without TLS.
+    """
     transport = request.transport
     if transport is None or transport.is_closing() or not transport.get_write_buffer_size():
         return

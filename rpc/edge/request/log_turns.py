@@ -71,8 +71,8 @@ class LogTurns:
                 yield
 
     def pause(self, seconds: float) -> None:
-        """Delays the next Raft entry that is expensive to apply, so that requests that need several
-        entries can finish before it.
+        """Holds back expensive Raft entries for `seconds`, so that other requests that need several
+        entries can finish first.
         """
         ends = asyncio.get_running_loop().time() + seconds
         self._next_turn_at = max(self._next_turn_at, ends)

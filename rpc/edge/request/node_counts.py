@@ -52,7 +52,8 @@ def format_counts(descriptor: int, rows: int) -> None:
 
 
 class NodeCalls(Shares):
-    """Shares `api.calls_max` among callers, whichever processes serve their calls.
+    """Enforces the node's limit on concurrent API calls (`api.calls_max`) across its processes, and
+    shares it fairly among callers.
 
     A caller's column is a hash of its name. Two callers in one column count as one, which matters
     only for the reserve of a full node. The salt keeps anybody from choosing such a name.
@@ -68,7 +69,9 @@ class NodeCalls(Shares):
         return super().has_capacity(caller)
 
     def add(self, caller: str, count: int) -> None:
-        """Adds to the running calls of the caller, of its user and of the node."""
+        """Adds `count`, which may be negative, to the number of running API calls of the caller, of
+        its user and of the node.
+        """
         self._counts.add(_CALLS, count)
         for name in {caller, user_of(caller)}:
             self._counts.add(_column(name, self._counts.salt), count)

@@ -52,7 +52,9 @@ class Phases:
         self._open = [OTHER]
 
     def arrived(self, at: float, traceparent: object = None) -> None:
-        """Moves the request's start back to `at`, and counts the added time as phase `login`."""
+        """Backdates the request's start to its arrival time `at`, and counts the time since then as
+        the phase `login`.
+        """
         self.spent["login"] = self.started - at
         self.steps.append(("login", at, self.started))
         self.started, self.traceparent = at, traceparent
@@ -123,6 +125,8 @@ class Phase:
 
 
 def spent_s(name: str) -> float:
-    """Returns the time that the running task's request has spent in a phase that it has left."""
+    """Returns the seconds that the current request spent in the finished phase `name`, such as
+    `verify`.
+    """
     requests = current_phases.get()
     return requests[0].spent.get(name, 0.0) if requests else 0.0

@@ -64,7 +64,7 @@ class RefChange:
 
 
 class Refs(list[dict[str, Any]]):
-    """The ref changes in a log line.
+    """The list of a write request's ref changes, formatted for its log line.
 
     JSON logs show them as objects, and text logs as `NAME OLD..NEW, …`. An empty id means that the
     ref does not exist before or after the change. None means that the id is unknown.
@@ -161,7 +161,7 @@ class Change(LoggedRequest):
         self.has_parts = False  # that have lines of their own
         self.is_proposed = False  # what it wants may be, or come, in the log
         self.before_line: Callable[[Change], None] | None = None  # adds the phases
-        self.on_end: Callable[[Change], None] | None = None  # tells the audit
+        self.on_end: Callable[[Change], None] | None = None  # notifies the audit
         self._started = time.monotonic()
         self._held = 1
         self._is_ended = False
@@ -226,8 +226,9 @@ class Change(LoggedRequest):
         results: Sequence[log_pb2.RefResult],
         former: Mapping[bytes, bytes | None] | None,
     ) -> None:
-        """Records the state machine's result for each ref. `former` has the old values of the refs
-        that had no expected value; None if they are unknown.
+        """Records the result of each ref change of an applied transaction, for the request's log
+        line. `former` has the old values of the refs that had no expected value; None if they are
+        unknown.
         """
         self._changes, self._results, self._former = changes, results, former
         self.refs_count = len(changes)
@@ -236,7 +237,7 @@ class Change(LoggedRequest):
 
     @property
     def knows_refs(self) -> bool:
-        """Whether the request's refs have been recorded."""
+        """Whether any ref changes have been recorded for this request's log line."""
         return self.refs_count > 0
 
     def _logged_refs(self) -> Refs:
@@ -269,7 +270,7 @@ class Change(LoggedRequest):
     # ---- its end
 
     def hold(self) -> None:
-        """Delays the log line until a matching call of `end`, for work that outlives the
+        """Delays the request's log line until a matching call of `end`, for work that outlives the
         request.
         """
         self._held += 1
@@ -289,8 +290,8 @@ class Change(LoggedRequest):
         self.end()
 
     def end(self) -> None:
-        """Ends the request or one `hold` on its log line, and writes the line once nothing else
-        delays it.
+        """Marks the request, or work that delayed its log line with `hold`, as finished, and writes
+        that line once all are.
         """
         self._held -= 1
         if self._held or self._is_ended:

@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 KEEPALIVE_INTERVAL_S = 2.0  # Node.js hangs up after 5 s of silence, and a busy node is late
 SINGLE_WRITE_BYTES_MAX = 1024 * 1024
 _PART_BYTES = 256 * 1024
-_PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that was over at once
+_PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that took no time
 _PENDING_MAX = 16  # progress texts waiting for a slow client; older ones are dropped
 
 
@@ -31,8 +31,9 @@ class Reply(Protocol):
     """
 
     def announce(self, size: int) -> None:
-        """Announces the answer's size, which lets some transports copy less. Has no effect once the
-        answer has begun."""
+        """Declares the response's total size in advance, which lets some transports copy less. Has
+        no effect once the answer has begun.
+        """
 
     async def write(self, data: Bytes) -> bool:
         """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone.
@@ -51,7 +52,9 @@ class Reply(Protocol):
 
 
 async def write_answer(reply: Reply, pieces: Sequence[bytes]) -> None:
-    """Sends a complete answer. A large one goes in parts, so that no client holds a copy of it."""
+    """Sends `pieces` as the complete response to a git client. A large one goes in parts, so that
+    no client holds a copy of it.
+    """
     size = sum(map(len, pieces))
     if size <= SINGLE_WRITE_BYTES_MAX:
         await reply.write_last(b"".join(pieces))
@@ -169,7 +172,7 @@ class Keepalive:
         self._stop.set()
         if kind is not None and issubclass(kind, asyncio.CancelledError):
             self._task.cancel()
-        await asyncio.wait({self._task})  # a frame is never cut by what is written next
+        await asyncio.wait({self._task})  # the next write must not split a frame
         if not self._task.cancelled() and (error := self._task.exception()) is not None:
             log.debug("client is gone", exc_info=error)  # the next write says so too
 

@@ -31,8 +31,8 @@ def chained(digest: bytes, *pieces: bytes) -> bytes:
 
 
 def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
-    """Combines the hashes of a request's exact messages, first message and whole content into its
-    stored digest; just `exact` if all are equal.
+    """Builds a streamed request's digest from three hashes: of its messages as sent, of its first
+    message, and of its whole content; returns only `exact` if all are equal.
     """
     if exact == head == whole:
         return exact
@@ -40,8 +40,8 @@ def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
 
 
 def long_form(digest: bytes) -> bytes:
-    """Expands a request's content hash from its short form into the form with three parts; returns
-    that form unchanged.
+    """Converts a request's digest from the short format (one hash) to the long one (three hashes);
+    a long digest is returned unchanged.
     """
     return digest + 2 * digest[:_PART_BYTES] if len(digest) == EXACT_DIGEST_BYTES else digest
 

@@ -69,7 +69,7 @@ class Limit(NamedTuple):
     missed: tuple[tuple[str, Limit], ...] = ()  # bindings that the job does not match, and why
 
     def allows(self, action: Action, resource: Resource) -> bool:
-        """Returns whether the action on the resource is within this limit."""
+        """Returns whether the token's permissions include this action on this resource."""
         if self.parts:
             return any(part.allows(action, resource) for part in self.parts)
         return action in self.actions and (
@@ -111,7 +111,9 @@ class Revalidator(Protocol):
         """Returns the caller's last known identity, without waiting."""
 
     async def renewed(self, path: str = "") -> Identity:
-        """Returns the caller's identity, refreshed; with a normalized `path`, for that path."""
+        """Authenticates the caller again and returns its identity; a normalized `path` asks for its
+        rights at that path.
+        """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -46,8 +46,8 @@ class NotAcceptingWork(Unavailable):
 
 
 def queue_hooks(metrics: EdgeMetrics, queue: str) -> QueueHooks:
-    """Returns the functions with which a fair queue detects clients that left, and counts requests
-    served out of order. `queue` is its label in the metrics.
+    """Returns the two hooks that a fair queue needs: a test of whether a waiting client has left,
+    and a metric counter for requests served out of order. `queue` is its label in the metrics.
     """
     return QueueHooks(has_client_left, metrics.queue_overtakes.labels(queue).inc)
 
@@ -67,7 +67,7 @@ class FairThreads:
         self._threads = DaemonThreads(count, name) if daemon else ThreadPoolExecutor(count, name)
 
     def close(self, *, wait: bool) -> None:
-        """Ends the threads."""
+        """Shuts down the thread pool, and cancels the calls that have not started."""
         self._threads.shutdown(wait=wait, cancel_futures=True)
 
     async def run[T](
@@ -212,7 +212,8 @@ class RequestSlots:
 
 
 class PushSlots(RequestSlots):
-    """The slots of pushes, and of the API's commits, merges and new repositories.
+    """Limits how many pushes, and API calls that commit, merge or create a repository, run at a
+    time.
 
     An unhealthy node gives none, and a drained node none to new requests. A caller that loses a
     right while it waits gets the error of `RequestContext.require`.
@@ -239,7 +240,7 @@ class PushSlots(RequestSlots):
 
     @property
     def drained(self) -> bool:
-        """Whether an operator wants no new pushes here."""
+        """Whether an operator has drained this node, so that it refuses new pushes."""
         return self._drained_at < math.inf
 
     @drained.setter

@@ -35,7 +35,7 @@ class Tasks:
         return task
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
-        """Starts work that must come to its end even when its client goes away."""
+        """Starts `work` as a task that runs to completion even if the client disconnects."""
         task = asyncio.create_task(work, name=name)
         self._running.add(task)
         task.add_done_callback(self._ended)

@@ -28,11 +28,13 @@ class Traces(Protocol):
         """
 
     async def close(self) -> None:
-        """Flushes the queued traces, if the receiver accepts them at once."""
+        """Sends the queued traces at shutdown, without waiting for a slow collector."""
 
 
 def open_traces(node: str, on_problem: Callable[[], None]) -> Traces | None:
-    """Returns the exporter; None if tracing is off, or misconfigured, which it logs."""
+    """Creates the OpenTelemetry trace exporter; returns None if tracing is off, or is
+    misconfigured, which it logs.
+    """
     exporters = set(_setting("TRACES_EXPORTER").replace(",", " ").split())
     has_endpoint = _setting("EXPORTER_OTLP_TRACES_ENDPOINT", "EXPORTER_OTLP_ENDPOINT")
     if _setting("SDK_DISABLED") == "true" or "none" in exporters or not (exporters or has_endpoint):

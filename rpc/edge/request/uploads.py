@@ -87,7 +87,7 @@ class Incoming:
             pass
 
     async def read(self) -> bytes:
-        """Returns the next piece; b"" at the end.
+        """Returns the next chunk of the request body; b"" at its end.
 
         Raises:
             Unavailable: the client sent nothing for the idle timeout.
@@ -145,7 +145,7 @@ class Incoming:
             ) from error
 
     def push_back(self, piece: bytes) -> None:
-        """Gives back bytes that the next `read` returns first."""
+        """Puts bytes back at the front of the request body, for the next `read`."""
         self._pushed_back = piece + self._pushed_back
 
     async def read_all(self, bytes_max: int, limit: str) -> bytes:

@@ -16,7 +16,9 @@ _NAMES_KEPT = 100  # by each measure, when a period is full
 
 
 class Amounts(Protocol):
-    """The usage counters that the dataclass `Usage` and its protobuf message have in common."""
+    """The interface of an object with a request count, CPU time and traffic, such as `Usage` or its
+    protobuf message.
+    """
 
     requests: int
     cpu_s: float
@@ -34,7 +36,7 @@ class Usage:
     sent_bytes: int = 0
 
     def add(self, other: Amounts) -> None:
-        """Adds the other's amounts to these."""
+        """Adds the request count, CPU time and traffic of `other` to this usage."""
         self.requests += other.requests
         self.cpu_s += other.cpu_s
         self.received_bytes += other.received_bytes
@@ -76,7 +78,7 @@ class RecentUsage:
         used.add(amounts)
 
     def sums(self) -> dict[str, Usage]:
-        """Returns each name's sums over the periods that began within the window."""
+        """Returns the total usage of each repository or user within the sliding window."""
         since = self._clock() - WINDOW_S
         return summed(
             each for began, period in self._periods if began >= since for each in period.items()

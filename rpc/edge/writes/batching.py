@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 
 from quorepo.rpc.edge.request.phases import current_phases
 
-# The next batch starts beside a batch that takes longer, so slow work holds nobody up for long.
+# The next batch starts in parallel if one takes longer, so slow work delays others only briefly.
 PATIENCE_S = 0.25
 
 

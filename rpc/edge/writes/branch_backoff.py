@@ -68,7 +68,9 @@ class BranchBackoff:
         winner.won_s, winner.tip = now_s, tip
 
     def lost(self, request_id: bytes) -> None:
-        """Records that a request of this node lost the race for a branch."""
+        """Records that a request on this node failed to update a branch because a concurrent update
+        came first.
+        """
         self._own_losses.append(request_id)
 
     async def before(self, branch: Branch, at_most_s: float) -> None:

@@ -64,8 +64,8 @@ class CaseCollisions:
     def protected_collision(
         self, name: bytes, is_visible: Callable[[bytes], bool]
     ) -> tuple[bytes, RefRule] | None:
-        """Returns a ref that collides with `name`, and a rule that protects that ref but not
-        `name`.
+        """Returns a ref that collides with `name` on a case-insensitive file system, and a rule
+        that protects that ref but not `name`; None if there is none.
 
         Raises SearchTooLarge.
         """
@@ -133,7 +133,9 @@ class CaseVariantSearch:
         self._steps_left = steps_max
 
     def case_variants(self, name: bytes) -> Iterator[bytes]:
-        """Yields a ref for each case variant of a branch or tag, or of one of its folders."""
+        """Yields refs that collide with the branch or tag `name` on a case-insensitive file system,
+        one for each other spelling of the name or of one of its folders.
+        """
         for spelling, rest in self.spellings(name, (b"",)):
             if spelling + rest != name:
                 yield from (one for one in self.first_with_prefix(spelling) if one == spelling)
@@ -155,8 +157,8 @@ class CaseVariantSearch:
             spellings = self._extended(spellings, b"/", starts) if rest else []
 
     def first_with_prefix(self, start: bytes, end: bytes = b"") -> list[bytes]:
-        """Returns the first ref name with the prefix `start + end` among the refs being created,
-        and the first among the stored refs.
+        """Returns up to two ref names that begin with `start + end`: the first among the refs being
+        created, and the first among the stored refs.
         """
         self._steps_left -= 1
         prefix = start + end

@@ -1,4 +1,6 @@
-"""Refuses, or warns of, a branch or tag whose name is the id of a different commit."""
+"""Refuses, or warns of, a branch or tag that is named like a commit id but points to another
+commit.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ _SCANNED_INLINE_MAX = 200  # refs, on the event loop
 
 @dataclasses.dataclass(eq=False, repr=False)
 class CommitNames:
-    """Finds the refs whose name is the id of a different commit that the caller may read."""
+    """Finds the refs that are named like the id of a commit that the caller may read, but point to
+    another commit.
+    """
 
     portable_names: PortableNames
     reads: Reads
@@ -58,8 +62,8 @@ class CommitNames:
         packs: Sequence[log_pb2.PackAddition],
         rules: Sequence[RefRule],
     ) -> dict[bytes, str]:
-        """Refuses the refs that would be named like another commit's id, if one of `rules` protects
-        any ref.
+        """Returns a refusal for each ref that is named like a commit id but would point to another
+        commit, if any of `rules` protects refs.
 
         Warns the caller of the other misnamed refs. Raises what workers raise.
         """

@@ -151,8 +151,8 @@ class LfsChecker:
         return await self._first_refusals(checks, changes)
 
     async def check_head(self, ctx: RequestContext, view: RepositoryView, commit: bytes) -> None:
-        """Refuses to detach a fork's HEAD at a commit that points to an LFS file that is hidden in
-        the fork.
+        """Refuses to set a fork's detached HEAD to a commit whose LFS pointers name a file of the
+        fork's source that the fork may not read.
 
         A change of HEAD does not pass the gate, but makes a commit reachable as a ref update does.
         Raises RefsRefused, and what workers raise.
@@ -307,7 +307,7 @@ class LfsChecker:
         return bool(view and view.row.forked_from) and not self.guard.may(ctx.identity, "admin")
 
     async def own_urls(self) -> list[str]:
-        """Returns the cluster's addresses, as `.lfsconfig` may name them.
+        """Returns the HTTP and SSH URLs by which a `.lfsconfig` file could refer to this cluster.
 
         Nodes register no SSH address, so every host of an HTTP address counts for SSH too.
         """

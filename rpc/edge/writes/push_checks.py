@@ -39,7 +39,8 @@ def early_refusals(
     hidden_prefixes: tuple[bytes, ...] = (),
     is_copy: bool = False,
 ) -> dict[int, str]:
-    """Returns, by position, why changes cannot be applied to `refs`, as far as that needs no pack.
+    """Checks ref updates against the current `refs` before the pack is read, and returns the reason
+    for each refused one by its position in `changes`.
 
     `is_copy`: the refs already exist elsewhere, so they keep names that break clones.
 

@@ -34,7 +34,9 @@ def is_fault(error: QuorepoError) -> bool:
 
 @dataclasses.dataclass(slots=True)
 class PushOutcome:
-    """The status of each ref of a push, for git's report; a ref without one is still undecided."""
+    """The status (accepted, refused or unknown) of each ref of a push that has one so far, for
+    git's report-status.
+    """
 
     count: int = 0  # of the refs
     unpack: str = "ok"
@@ -59,7 +61,8 @@ class PushOutcome:
         self.settle(Ng(_UNPACKER_ERROR))
 
     def note_outage(self, cause: str) -> None:
-        """Makes the whole push an error if an outage kept a ref from being set.
+        """Reports `cause` as the push's unpack error if any ref was refused, so that clients see an
+        outage as a failure of the whole push.
 
         Some libraries return normally after `ng`, and a caller without rules expects none.
         """
@@ -72,7 +75,8 @@ class PushOutcome:
         self.settle(Unknown())
 
     def result_label(self, error: QuorepoError | None) -> str:
-        """Returns the result's label for metrics and the log.
+        """Returns the push's overall result for metrics and the log: ok, partial, rejected, failed
+        or unknown.
 
         `error`: what ended the push, if anything did.
         """

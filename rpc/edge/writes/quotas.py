@@ -136,8 +136,8 @@ class Quotas:
                 raise refusal
 
     async def admit_arrival(self, path: str, repository_id: str, source_id: str) -> None:
-        """Reserves quota for a repository that arrives at a free path, as by a fork, with the packs
-        and LFS files of the repository `source_id`.
+        """Reserves quota at an unused `path` for a forked, renamed or undeleted repository, which
+        has the packs and LFS files of the repository `source_id`.
 
         A request for a taken path may be a retry, so it is left to apply.
         """
@@ -247,15 +247,15 @@ class Quotas:
         return await self._locked(lambda d, s: bounds.update(d, s, folders), lambda _: fits())
 
     async def shared_in(self, folder: str, digests: Collection[bytes]) -> set[bytes]:
-        """Returns those digests whose pack or LFS file several repositories share in a folder with
-        a quota.
+        """Returns those of `digests` (of packs or LFS files) that more than one repository uses in
+        `folder`, which has a quota.
         """
         return await self._with_tallies(
             [folder], lambda: self._tallies.by_folder[folder].more_holders.keys() & digests
         )
 
     async def counted_in(self, folder: str, repository_ids: Collection[str]) -> list[str]:
-        """Returns those of the repositories that are in a quota's folder."""
+        """Returns those of `repository_ids` that count against the quota of `folder`."""
         return await self._with_tallies(
             [folder], lambda: [key for key in repository_ids if self._tallies.has(folder, key)]
         )

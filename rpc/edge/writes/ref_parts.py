@@ -71,7 +71,7 @@ class EntryLimit:
         return self._count(changes, self.refs_max) == len(changes)
 
     def parts(self, changes: Sequence[RefChange]) -> Iterator[Sequence[RefChange]]:
-        """Yields the changes in order: all at once if they fit one log entry, else in parts."""
+        """Yields the changes in order: all together if they fit one log entry, else in parts."""
         if self.fits(changes):
             yield changes
             return
@@ -120,9 +120,10 @@ def _deep_levels(change: RefChange) -> int:
 
 
 def in_order(changes: Sequence[RefChange]) -> list[int]:
-    """Returns the positions of the changes, in the order in which they should be proposed.
+    """Returns the indexes of a large push's ref changes in the order in which to propose them: refs
+    that conflict with new names, the default branch, and then the rest.
 
-    The order depends only on the changes, so a repeated request gets the same order.
+    The order depends only on the changes, so a retry gets the same order.
     """
     head = default_branch([c.name for c in changes if c.new is not None and c.expected is None])
     in_the_way = _in_the_way(changes)

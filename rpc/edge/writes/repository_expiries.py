@@ -107,7 +107,9 @@ class RepositoryExpiries:
     async def set(
         self, origin: Origin, view: RepositoryView, expiry: log_pb2.End, timeout_s: float
     ) -> log_pb2.RepositoryResult:
-        """Sets the expiry; an empty value removes it. Raises as `Core.propose`."""
+        """Sets the time at which the repository is deleted, through Raft; an empty `expiry` removes
+        it. Raises as `Core.propose`.
+        """
         command = origin.command()
         command.set_end.repository_id = view.repository_id
         command.set_end.end.CopyFrom(expiry)

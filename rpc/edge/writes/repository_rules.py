@@ -68,7 +68,8 @@ class RepositoryRules:
         self._metrics = metrics
 
     def check_head(self, view: RepositoryView, command: log_pb2.SetHead) -> None:
-        """Checks a change of HEAD against the rules on HEAD and on the branch that it leaves.
+        """Checks a change of a repository's HEAD against the protection rules for HEAD and for the
+        branch that HEAD pointed to.
 
         Pins the old value in `command` where the verdict depends on it.
 
@@ -171,7 +172,7 @@ class RepositoryRules:
         A dry run asks no callback, because its receiver may act on the request.
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
-        if view.path == new_path:  # a retry, or there is nothing to rename: apply tells which
+        if view.path == new_path:  # a retry, or there is nothing to rename: apply decides which
             return None
         source = Resource(view.path, view.repository_id)
         self._check_move(source, new_path)
@@ -188,8 +189,8 @@ class RepositoryRules:
         return transfer
 
     def check_folder_move(self, folder: str, left: Iterable[str]) -> None:
-        """Checks that the rules let the caller rename a folder, which moves it out of the parent
-        folders listed in `left`.
+        """Checks that the protection rules let the caller rename `folder`, and so move it out of
+        the former parent folders in `left`.
 
         Raises: PermissionDenied.
         """

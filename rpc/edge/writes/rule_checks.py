@@ -80,8 +80,8 @@ class RefsRefused(PermissionDenied):
 
 
 def needs_name_check(change: RefChange) -> bool:
-    """Returns whether a change could shadow a protected ref: it may create a ref, or is in
-    refs/replace/.
+    """Returns whether a ref change could shadow a protected ref, because it may create a ref with a
+    similar name, or is in refs/replace/.
 
     There a rule can refuse a ref that it does not match.
     """
@@ -226,8 +226,8 @@ class RuleChecks:
         is_new: bool,
         coming_head: bytes = b"",
     ) -> None:
-        """Refuses new refs whose short name would shadow a protected ref, and changes in
-        refs/replace/ that could replace its objects.
+        """Refuses new refs whose short name would be ambiguous with a protected ref's, and changes
+        in refs/replace/ that could alter protected history.
 
         `is_new`: the request brings the repository's first history, so it rewrites none.
         `coming_head`: the branch that the changes make the default, if they decide that.
@@ -258,7 +258,8 @@ class RuleChecks:
         head: bytes,
         first_ref: Callable[[bytes], bytes | None],
     ) -> None:
-        """Refuses the new refs that macOS or Windows would take for a protected ref.
+        """Refuses new refs whose names would collide with a protected ref on a case-insensitive
+        file system, as on macOS or Windows.
 
         `first_ref` returns the name of the repository's first ref with a prefix.
         """
@@ -308,7 +309,7 @@ class RuleChecks:
         refusals by ref name. `is_new`: no ref of `view` is accepted yet.
 
         `is_restore`: a value that a ref held under a signature rule needs no signatures.
-        `largest_file_bytes`: if known, it spares the search for files over a limit that it meets.
+        `largest_file_bytes`: if known, it avoids the search for files over a limit that it meets.
         `taken`: the commits from which the server has made the new values. If they bring a change
         of a protected file that none of a rule's refs has, the caller counts as no editor.
 
@@ -526,7 +527,7 @@ def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | N
     """Returns the first rule that forbids this caller to set `refs/replace/*`, or None.
 
     The replaced object does not matter, because a protected branch may gain any object later.
-    `no_force` spares only the pushers of its own path: a creator can set rules below that path.
+    `no_force` exempts only the pushers of its own path: a creator can set rules below that path.
     """
     spared = {
         rule.scope

@@ -28,8 +28,8 @@ async def restored_signed_refs(
     rule: RefRule,
     changes: Sequence[RefChange],
 ) -> set[bytes]:
-    """Returns the refs that `changes` set back to a value that they had while the signature rule
-    `trusted` applied.
+    """Returns the refs that `changes` reset to an earlier value from the time when the rule
+    `trusted` required signed commits on them.
 
     Only the time during which `trusted` was as strict as `rule` counts.
     """

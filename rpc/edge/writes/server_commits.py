@@ -3,7 +3,7 @@
 Each request takes effect exactly once. A request is a chain of attempts, each under a request id of
 its own that follows from the client's one. Apply keeps what it said to each, with the answer that
 the client is given; the next attempt is made only where the one before is kept as *stale*. So a
-repeated request, on any node, walks the same chain and ends at the same commit.
+retried request, on any node, walks the same chain and ends at the same commit.
 """
 
 from __future__ import annotations
@@ -82,7 +82,9 @@ _TURNS_UNTIL_ASKED = 3
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PreparedUpdate:
-    """What one attempt at a server-side commit or tag built: ref values, packs and the response."""
+    """The ref update, new packs and API response of a server-side commit or tag, ready to be
+    proposed.
+    """
 
     new: bytes | None  # None deletes the ref
     expected: bytes | None  # None: the ref must not exist
@@ -226,8 +228,8 @@ class Operations:
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
-        """Requests a read index while the rest of an API request arrives, and yields the task to
-        pass to `run`.
+        """Starts a read index request in the background while the rest of an API request arrives,
+        and yields its task, which `run` awaits.
         """
         confirmed = asyncio.create_task(self._reads.states.confirm(timeout_s))
         confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
@@ -246,7 +248,7 @@ class Operations:
         for this request.
 
         `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
-        queue on this node, and none gives up before its time is over. `confirmed` comes from
+        queue on this node, and none fails before its own deadline. `confirmed` comes from
         `confirming`. `timeout_s` is the caller's time. Building may take all of it, as far as the
         limits of workers allow; what is asked of the cluster has its own bounds. `is_long`: the
         build must not begin early, because any write meanwhile would make it run a second time.

@@ -2,7 +2,7 @@
 
 It is filled in several transactions under a path of its own, `.importing/REQUEST-…`, and gets the
 wanted one with one entry of the directory once all is there. The last of the transactions has the
-request's own id: with the path that the repository has by then, that tells whether the request is
+request's own id: with the path that the repository has by then, that shows whether the request is
 done.
 
 The temporary repository is deleted after a certain failure. So is one that an earlier attempt of

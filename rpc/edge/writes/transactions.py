@@ -149,7 +149,8 @@ class Transactions:
 
     @staticmethod
     def encode_answer(path: str, *, more: bool = False) -> bytes:
-        """Encodes the JSON that is stored with a transaction's result, for a repeated request.
+        """Encodes the JSON that is stored with a transaction's result, so that a retry can be
+        answered.
 
         It keeps the request's path after the repository is gone, and whether the request had `more`
         changes than this transaction.
@@ -224,7 +225,7 @@ class Transactions:
             verify: verifies them again, when objects were pruned in between.
             series: with what `reserve_path` gave for this target and origin, when the caller asked
                 already. The packs go with the first transaction of the series that sets a ref.
-            answer: comes back with the first result, also to a repeated request.
+            answer: comes back with the first result, also to a retry.
             must_create: the repository must come into being here, with HEAD at the branch `head`
                 (empty: HEAD follows the branches).
             any_names: the caller has decided which names new refs may have.

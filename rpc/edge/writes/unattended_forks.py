@@ -20,7 +20,7 @@ _FORKS_MAX: Final = 64  # api.calls_max no longer counts them
 
 
 class UnattendedForks:
-    """The forks of this edge that continue without their clients."""
+    """Keeps fork operations running after their clients have disconnected."""
 
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks

@@ -72,7 +72,9 @@ class Target:
 
     @property
     def checksum(self) -> bytes:
-        """This replica's checksum of the repository when the push's objects were verified."""
+        """The checksum of the destination repository's state on this node at the time when the
+        push's objects were verified.
+        """
         return b"" if self.view is None else self.view.row.checksum
 
     @property
@@ -101,8 +103,8 @@ class Target:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verified:
-    """The result of verifying a push: its destination, and the new packs with which that has every
-    object that the new refs need.
+    """The result of verifying a push: the destination repository, and the packs to add to it so
+    that it has every object that the new refs need.
     """
 
     target: Target
@@ -120,8 +122,8 @@ class Verified:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FsckOverrides:
-    """Overrides the fsck policy: names the path whose settings apply, and further errors to
-    allow.
+    """The exceptions to the usual fsck settings for one write: another path whose settings apply,
+    and further errors to allow.
     """
 
     path: str  # whose entries of `[git.fsck]` apply
@@ -291,8 +293,8 @@ class Verification:
         )
 
     async def verify(self, target: Target) -> Verified:
-        """Checks that the target has all objects that the new refs need: after a prune, or for a
-        push without a pack.
+        """Checks that the destination repository has all objects that the new refs need, after a
+        prune or for a push without a pack.
 
         Raises:
             CorruptPack: an object is missing, or a branch would not point to a commit.
