@@ -124,7 +124,7 @@ def _line(record: AuditRecord) -> str:
 
 
 def _word(text: str) -> str:
-    """Quotes a user's text, if it could pass for further columns or lines."""
+    """Quotes a user's text if it could be mistaken for further columns or lines."""
     return (text or "-") if text.isprintable() and set(text).isdisjoint(" '\"") else repr(text)
 
 

@@ -164,7 +164,9 @@ def remove(name: str, output: str) -> None:
 
 
 def _refuse_if_logged_in(name: str) -> None:
-    """Without its context, git would continue to use a login that `logout` cannot find."""
+    """Raises Failure if the context belongs to a login: without its context, git would keep using a
+    login that `logout` cannot find.
+    """
     from quorepo.rpc.cli.common.context_file import load_contexts
 
     if load_contexts().get(name).login_file():

@@ -173,7 +173,7 @@ def _warnings(activity: Activity) -> list[str]:
 
 
 def _cell(text: str) -> str:
-    """Quotes a user's text, if it could pass for further lines or reverse the text direction."""
+    """Quotes a user's text if it could be mistaken for more lines or reverse the text direction."""
     return (text or "-") if text.isprintable() else repr(text)
 
 

@@ -33,7 +33,7 @@ _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more with
 _NEXT_NODE_DELAY_S = 0.02
 _DELAY_S_FIRST = 0.1
 _DELAY_S_MAX = 2.0
-# Answers to a retry that also tell what became of the attempt before it.
+# Answers to a retry that also reveal the outcome of the previous attempt.
 _SETTLES_OUTCOME = (
     AlreadyExists,
     AppliedBefore,
@@ -198,7 +198,7 @@ class Attempts:
         return outcome_unknown(cause, request_id or self.request_id, repeatable=self._repeatable)
 
     def _may_be_repeated(self, error: ApiError) -> bool:
-        """Whether an attempt that certainly changed nothing is worth repeating."""
+        """Whether an attempt that certainly changed nothing is worth retrying."""
         if error.reason in _OF_ONE_DISK:
             return self._bad_disks < self._nodes
         if error.reason == "NODE_TOO_OLD":  # another node may be upgraded

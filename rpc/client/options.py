@@ -29,14 +29,14 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.dns_min_time_between_resolutions_ms", 1000),  # a restarted pod has a new address
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
-    # This client repeats calls itself (attempts.py); gRPC's way to keep them for that costs 3 %.
+    # This client retries calls itself (attempts.py); gRPC's buffering for its retries costs 3 %.
     ("grpc.enable_retries", 0),
     # For the sync client only: the iterating thread reads the stream, because a separate thread
     # costs more time than a small answer.
     ("SingleThreadedUnaryStream", 1),  # of grpc.experimental.ChannelOptions
 ]
 # Calls that may work for long (`quick: false`) wait in silence, on a connection of their own. Its
-# pings tell within 15 s that a node is frozen or gone: after 10 s, 20 s and then every minute.
+# pings show within 15 s that a node is frozen or gone: after 10 s, 20 s and then every minute.
 # Streams and uploads stay off it: on a slow link the answer to a ping comes behind their data.
 WORK_CHANNEL_OPTIONS: list[tuple[str, int]] = [
     *(option for option in CHANNEL_OPTIONS if not option[0].startswith("grpc.keepalive_")),

@@ -1,6 +1,6 @@
 """Feeds an upload's messages to gRPC, and records any exception from reading the caller's data.
 
-Inside gRPC such an error would look like a network error, and the call would be repeated.
+Inside gRPC such an error would look like a network error, and the call would be retried.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Sends one blocking HTTP request with urllib3, for commands and for the Kubernetes API.
 
-It follows no redirect and repeats nothing. URLs that users give to a node go through
+It neither follows redirects nor retries. URLs that users give to a node go through
 `rpc/edge/allowed_connections.py` instead. Import this only where it is used: urllib3 loads slowly.
 """
 

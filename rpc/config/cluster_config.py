@@ -95,7 +95,7 @@ class ClusterSection(Section):
 
     @model_validator(mode="after")
     def _one_way(self) -> ClusterSection:
-        """Requires exactly one way into the cluster, and the keys that belong to it."""
+        """Requires exactly one method of bootstrapping or joining, and the keys that it needs."""
         self._check_distinct_addresses()
         way = self._way_in()
         self._check_expected()
@@ -120,7 +120,7 @@ class ClusterSection(Section):
             raise ValueError("join has an address twice")
 
     def _way_in(self) -> str:
-        """Returns the key that says how this node gets into its cluster. Raises ValueError."""
+        """Returns the key that selects how this node bootstraps or joins. Raises ValueError."""
         given = {
             "peers": bool(self.peers),
             "bootstrap": self.bootstrap,

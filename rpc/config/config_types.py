@@ -10,7 +10,7 @@ from pydantic import AfterValidator
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 _TAKES_UNIT = re.compile(r"(^|_)(bytes|s)(_|$)")
-_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - what a listener may be told
+_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - valid listen addresses
 
 
 def split_address(address: str) -> tuple[str, int]:

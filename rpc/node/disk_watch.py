@@ -1,6 +1,6 @@
 """Decides whether a node's process exited because of a disk error, and records that on disk.
 
-A process reports its error through a pipe and ends at once, because a write to a failing disk may
+A process reports its error through a pipe and exits promptly, because a write to a failing disk may
 hang while other threads acknowledge. The supervisor does the rest here. It never records an
 exceeded limit or a denied permission, which the next start meets again or survives.
 """

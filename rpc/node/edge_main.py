@@ -68,7 +68,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None, 
         edge = await stack.enter_async_context(
             open_edge(config, core, file_users, on_fatal=fail, changes=changes, front_count=fronts)
         )
-        # The first worker has shown that workers can start here, and a job gets another at once.
+        # The first worker has shown that workers can start here; others start on demand.
         await edge.pools.workers.stop_idle_workers()
         tls = listener_certificates(config, edge.base.metrics)
         edge.health.node_reports.certificates += [

@@ -1,4 +1,4 @@
-"""Checks that a node can bind its addresses, and tells temporary failures from permanent ones.
+"""Checks that a node can bind its addresses, and separates temporary failures from permanent ones.
 
 gRPC does not say why it cannot bind, so the supervisor tries each address itself.
 """

@@ -234,7 +234,7 @@ async def _supervise(supervisor: Supervisor, config: NodeConfig) -> int:
 
 
 def _refuse_noted_disk(name: str, data_dir: Path, config: Path) -> None:
-    """Raises FatalError if the data directory has a note of a disk error, or can't be checked."""
+    """Raises FatalError if the data directory has a recorded disk error, or cannot be checked."""
     try:
         if (note := read_disk_error(data_dir)) is None:
             return

@@ -3,7 +3,7 @@
 It also decides the node's exit code. It imports nothing heavy and touches no data, so that it has
 no reason to die itself.
 
-If it is killed nevertheless, the kernel kills its children at once (`process.die_with_parent`);
+If it is killed nevertheless, the kernel kills its children instantly (`process.die_with_parent`);
 it never asks for the same from its own parent: a node outlives the shell or the demo that started
 it.
 """

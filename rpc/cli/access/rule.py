@@ -235,10 +235,12 @@ def keys(repository: str, settings: Settings) -> None:
 
 
 def _omission(path: str, ref_pattern: str, omitted: str) -> Failure:
-    """Returns the failure of a `set` that omits restrictions, which `omitted` has as JSON."""
+    """Returns the error for a `rule set` that would drop restrictions of the existing rule, which
+    `omitted` lists as JSON.
+    """
     try:
         options = shlex.join(_options(defaultdict(list, json.loads(omitted))))
-    except json.JSONDecodeError:  # an error's metadata is cut to a limit
+    except json.JSONDecodeError:  # an error's metadata may be truncated
         options = f"the options that `quorepo access rule list {shlex.quote(path)}` shows"
     return Failure(
         f"rule {ref_pattern!r} on {path!r} has restrictions that this command omits",

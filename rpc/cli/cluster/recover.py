@@ -200,7 +200,9 @@ def _refuse_shorter_log(own: Survivor, best: Survivor) -> None:
 
 
 def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
-    """Raises Failure if the cluster has a leader: a trial on a disk's copy must not stop it."""
+    """Raises Failure if the cluster still has a leader, so that trying a recovery on a copy of a
+    disk cannot stop a working cluster.
+    """
     from quorepo.cluster.backup.site.old_site import OldSite
     from quorepo.rpc.config.node_config import load_peer_credentials
 

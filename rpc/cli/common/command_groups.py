@@ -52,7 +52,7 @@ class CommandGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands in the help, each with its whole first sentence."""
-        # click would cut a sentence at the line's end, where a warning may stand.
+        # click would truncate the sentence at the line's end, which may hide a warning.
         rows = [(name, one.get_short_help_str(sys.maxsize)) for name, one in self._listed(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl(rows)

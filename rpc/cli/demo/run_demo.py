@@ -319,7 +319,7 @@ async def _end_of_child(process: asyncio.subprocess.Process) -> None:
 
 
 async def _end_of(node: RunningNode) -> None:
-    """Waits for a process that is not our child."""
+    """Waits for the exit of a node that is not our child process, and kills it after a timeout."""
     deadline = time.monotonic() + _STOP_WAIT_S
     while node.is_alive():
         if time.monotonic() > deadline:

@@ -91,7 +91,7 @@ def command(
 
 
 def _token(context: click.Context, token_file: str | None) -> str:
-    """Returns the token that the user gave; else empty, and the node's own token may do."""
+    """Returns the token that the user gave; if empty, the checks may use the node's own token."""
     given = {"token_file": token_file or (context.obj or {}).get("token_file")}
     if given["token_file"] or os.environ.get("QUOREPO_TOKEN"):
         return resolve_settings(given).token()

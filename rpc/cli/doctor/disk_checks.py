@@ -50,7 +50,7 @@ def core_process(data_dir: Path) -> int | None:
     except OSError:
         return None
     try:
-        # Shared, and let go at once: a node that starts this very moment waits longer than that.
+        # Shared, and released immediately: a node that is starting now waits longer than that.
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()

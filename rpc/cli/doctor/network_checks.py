@@ -131,7 +131,7 @@ def _listener_problem(machine: Machine, name: str, address: str) -> Finding | No
 
 
 def _check_advertised_host(machine: Machine) -> Iterator[Finding]:
-    """Checks that the host that this node tells its peers can lead them and clients here."""
+    """Checks that peers and clients can reach this node at its advertised host."""
     config = machine.config
     if not is_wildcard(split_address(config.listen.peer)[0]):
         return
@@ -437,7 +437,7 @@ def _skew_s(machine: Machine, url: str) -> float:
         middle = (before + time.time()) / 2
     if date is None:
         raise ValueError("no Date header")
-    # The header has whole seconds, cut off: on average half a second is missing.
+    # The header is truncated to whole seconds: on average half a second is missing.
     return email.utils.parsedate_to_datetime(date).timestamp() + 0.5 - middle
 
 

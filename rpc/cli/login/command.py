@@ -170,7 +170,9 @@ def _warn_of_earlier_logins(cluster: Cluster, address: str, path: Path) -> None:
 
 
 def _context_name(cluster: Cluster, path: Path, wanted: str | None) -> str:
-    """Chooses the name. A URL has one login, which replaces no context of another origin."""
+    """Chooses the name of a login's context. A URL has only one login, and a login never replaces a
+    context that it did not create.
+    """
     contexts = load_contexts()
     own = [one.name for one in contexts.contexts.values() if one.token_file == str(path)]
     if own and wanted in (None, *own):

@@ -72,7 +72,9 @@ def _state(token: str) -> str:
 
 
 def _stop_a_loop(path: Path, refusals: Path) -> None:
-    """Raises LoginError once after too many refusals. The next command starts again."""
+    """Raises LoginError if the token was rejected too often in a row, and resets the count, so that
+    the next command starts again.
+    """
     try:
         noted = refusals.stat()
     except FileNotFoundError:

@@ -42,7 +42,7 @@ class Choice(Change):
 
 
 def _fields(texts: Mapping[str, str | None]) -> set[str]:
-    """Returns the fields that a map sets if it reads as one change, or else none."""
+    """Returns the fields that a map sets if it is valid as a single Change; otherwise none."""
     try:
         return Change.model_validate(texts).model_fields_set
     except ValueError:
@@ -61,7 +61,9 @@ def _listed(value: object) -> object:
 
 
 def _listed_choices(value: object) -> object:
-    """Does `_listed`, but refuses a map whose text may be meant as a choice."""
+    """Like `_listed`, but rejects a file text such as "ours", which was probably meant as a
+    side.
+    """
     for text in value.values() if isinstance(value, dict) else ():
         if str(text).lower().lstrip("-") in ("ours", "theirs", "delete"):
             raise ValueError(

@@ -380,7 +380,7 @@ class Writes:
         If that change created the branch, this deletes it. A second undo takes back the first.
         """
         name = branch if branch.startswith("refs/") else f"refs/heads/{branch}"
-        # A repeated request finds its change further down, and so gets its first answer.
+        # A retry finds its change further down, and so gets its original response.
         for change in next(self.client.refs.log(repository, name).pages()).items:
             if change.new_oid == expected_oid:
                 update = RefUpdate(name, change.old_oid, expected_oid)
@@ -512,7 +512,8 @@ def _actions(contents: dict[str, bytes | None], read_oids: dict[str, str]) -> li
 def _first_answer(
     send_edits: Callable[[str], CommitResult], bases: list[str], refusal: ApiError
 ) -> CommitResult:
-    """Returns the answer to edits whose first attempt has changed the files, or raises `refusal`.
+    """Returns the original result of retried edits whose first attempt was applied, or raises
+    `refusal`.
 
     Only the same actions get that answer, so this applies the edits to each base that the attempt
     may have had. The request id is used, so none of these requests can change anything.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from quorepo import Client
 
 _POLL_INTERVAL_S = 0.3
-_CHANGES_ASKED = 100  # among which a repeated request looks for what it began
+_CHANGES_ASKED = 100  # how many a retry searches for the change that it began
 _CONFIGURATIONS_ASKED = 1000  # all that are remembered: the newest of each group is among them
 
 
@@ -233,7 +233,7 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
     change = wait_for_end(settings, client, change)
     taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
 
-    # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
+    # A cancelled promotion or demotion ends like a successful one, so check the node's role.
     if not taken_back and change.kind in ("promote", "demote"):
         if not (votes := voter_flags(client, change.node)):
             raise Failure(
@@ -261,7 +261,7 @@ def _still_running(change: Any, why: str) -> Failure:
 
 
 def _ask(client: Client, change: Any) -> Any:
-    """The change as it is now; None: no node answers, or the next node has not heard of it yet."""
+    """Returns the change's status; None if no node answers, or the node does not know it yet."""
     from quorepo import errors
     from quorepo.v1 import cluster_pb2
 

@@ -55,7 +55,10 @@ def hold(file: Path, keep_claim: str | None) -> None:
 
 
 def _keep(name: str) -> None:
-    """Adds Argo CD's options that keep a claim to those that it has. Raises Unavailable."""
+    """Annotates a PersistentVolumeClaim with the sync options that keep Argo CD from deleting it.
+
+    Raises Unavailable.
+    """
     for _ in range(_ATTEMPTS_MAX):
         claim = kubernetes.get("persistentvolumeclaims", name)
         if claim is None:

@@ -15,7 +15,7 @@ from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration
 
 _POLL_INTERVAL_S = 0.3
-_KNOWN_AFTER_S = 15.0  # the cluster has heard of most joining nodes by then
+_KNOWN_AFTER_S = 15.0  # the cluster knows of most joining nodes by then
 
 
 class _NodeState(NamedTuple):

@@ -175,7 +175,7 @@ class Restorer:
         try:
             if live_repository(self.client, path):
                 self.client.repositories.delete(path)
-        except _BREAKS:  # a push's report does not tell an outage from a refusal, but this does
+        except _BREAKS:  # unlike a push's report, this separates an outage from a refusal
             raise
         except errors.ApiError as error:
             cause = without_conclusion(str(error))

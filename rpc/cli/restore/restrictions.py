@@ -111,7 +111,7 @@ class Restrictions:
         lost += self._later_rules(plan, original.state, original.path, is_live=original.is_live)
         plan.notes[:0] = [f"not restored: {one}" for one in lost]
 
-        # No caution, so that a restore with --yes tells it too.
+        # No caution, so that a restore with --yes prints it too.
         if original.is_live and original.path != plan.former.path:
             plan.notes.append(
                 f"the original is now at {original.path!r}; to roll it back instead, give "
@@ -230,7 +230,7 @@ def _restrict_gains(plan: Plan, original: _Original, opened: list[Gain]) -> None
 
 
 def _keep_exclusions(plan: Plan, original: _Original, target: Place) -> None:
-    """Carries over each deciding `none` of the original whose scope does not cover the copy."""
+    """Copies each effective `none` grant of the original whose scope does not cover the copy."""
     for place in (original.then, original.archived, original.last):
         for grant in place.deciding.values():
             if grant.role == "none" and grant.scope not in target.scopes:

@@ -219,7 +219,9 @@ def refill(settings: Settings, wait: bool, dry_run: bool, yes: bool, **where: An
 
 @contextlib.contextmanager
 def _after_marking(settings: Settings) -> Iterator[None]:
-    """Reports a failed call in the block without claiming that nothing was changed."""
+    """Reports an ApiError in the `with` body, and says that the store is already marked as the
+    tier.
+    """
     from quorepo.errors import ApiError
 
     try:
@@ -244,7 +246,10 @@ def _require_same_key(place: TierPlace, store: TierStore) -> None:
 
 
 def _await_check(client: Client, place: TierPlace, location: str) -> str:
-    """Waits until a check of this epoch has found or written every file. Returns what to print."""
+    """Waits until the cluster's check of the refilled store has found or uploaded every file.
+
+    Returns what to print.
+    """
     epoch = _page(client, place, _AFTER_ALL_FILES).place.epoch
     reported: set[str] = set()
     while True:

@@ -226,7 +226,7 @@ def _plan(
 
 
 def _require_addresses(nodes: Sequence[NodeStatus]) -> None:
-    """Raises Failure for a member that has never run, which the check would pass over."""
+    """Raises Failure for a member that has never run, which the check would silently skip."""
     members = (node for node in nodes if node.member in ("voter", "learner"))
     if absent := [node.name for node in members if not (node.http_url or node.grpc_address)]:
         raise Failure(
@@ -256,7 +256,7 @@ def _setup_failure(error: ApiError, settings: Settings, path: str) -> Failure:
 
 @contextlib.contextmanager
 def _deferred_signals() -> Iterator[Callable[[], bool]]:
-    """Yields a function that tells whether a signal asked us to stop. A second Ctrl-C aborts."""
+    """Yields a function that says whether a signal asked us to stop. A second Ctrl-C aborts."""
     received: list[int] = []
 
     def handle(number: int, _frame: object) -> None:
