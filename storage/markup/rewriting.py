@@ -73,7 +73,7 @@ def _start_tag(tag: str, values: dict[str, str]) -> str:
 class _Rewriter(HTMLParser):
     """Rewrites a rendered document's HTML: adds anchors, alerts and themes.
 
-    It leaves out unknown tags, because an open `<template>` or `<svg>` would swallow the rest.
+    It drops unknown tags, because an open `<template>` or `<svg>` would swallow the rest.
     """
 
     def __init__(self) -> None:

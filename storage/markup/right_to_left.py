@@ -3,8 +3,8 @@ reorder code.
 
 A browser reverses all that lies between two right-to-left words (Unicode's annex 9). A sentence
 needs that for its numbers and commas, but it would swap a command's arguments or a table's columns.
-The text cannot tell these apart, so only a file's name or a lexer decides what is prose. There a
-sentence is isolated as a whole, and everywhere else each run of words.
+The text alone does not distinguish these, so only a file's name or a lexer decides what is prose.
+There a sentence is isolated as a whole, and everywhere else each run of words.
 
 The functions take escaped text. Its tags must be ASCII, except for `isolate_code`.
 """

@@ -128,7 +128,7 @@ def call_external[T](subject: str | Path, function: Callable[[], T]) -> asyncio.
 
 def read_external[T](path: Path, read: Callable[[], T]) -> T:
     """Reads a file outside the data directory by calling `read`, which must be safe to run several
-    times at once. Blocks.
+    times concurrently. Blocks.
 
     A read of a dead mount may never return, even after another mount has taken its place. So within
     an external call, further attempts start at doubling intervals, and the first to end counts.

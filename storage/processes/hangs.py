@@ -56,7 +56,7 @@ class _Thread:
     cpu_s: float
 
     def has_run_since(self, before: _Thread) -> bool:
-        """Returns whether it has woken up at all, or would have if the machine had let it."""
+        """Returns whether it has woken up at all, or would have if it had been scheduled."""
         return self.is_runnable or self.is_held or self != before or not self.sleeps
 
     def has_worked_since(self, before: _Thread) -> bool:

@@ -220,7 +220,7 @@ class _JsonFormatter(_Formatter):
             "process": self._process,
         }
         for key, value in self._fields(record).items():
-            # "node" and "level" are this line's own; of another node an event tells too.
+            # "node" and "level" are this line's own; an event may also name another node.
             line[f"about_{key}" if key in line else key] = value
         return _printable(_encode(line))
 

@@ -148,7 +148,7 @@ def print_traceback(_kind: object, error: BaseException, _traceback: object) -> 
 
 
 def report_listening() -> None:
-    """Tells the supervisor, if there is one, that this process has bound its ports."""
+    """Notifies the supervisor, if there is one, that this process has bound its ports."""
     if pipe := os.environ.pop(LISTENING_VARIABLE, ""):
         os.write(int(pipe), b"1")
         os.close(int(pipe))

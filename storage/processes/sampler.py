@@ -187,7 +187,7 @@ def _thread_clocks(threads: list[threading.Thread] | None = None) -> dict[thread
 
 
 def _running(threads: list[threading.Thread]) -> list[threading.Thread]:
-    """Lets go of the GIL for a moment, and returns the threads that worked meanwhile."""
+    """Releases the GIL briefly, and returns the threads that ran in the meantime."""
     if not threads:
         return []
     first_ns, began_ns = _thread_clocks(threads), time.monotonic_ns()

@@ -25,7 +25,7 @@ async def shielded[T](work: Awaitable[T]) -> T:
             await asyncio.wait([task])
     except asyncio.CancelledError:
         if task.done() and not task.cancelled():
-            task.exception()  # both ended at once; asyncio would log it as never retrieved
+            task.exception()  # both ended together; asyncio would log it as never retrieved
         raise
     return task.result()
 

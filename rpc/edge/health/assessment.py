@@ -67,7 +67,7 @@ _MEANINGS = {
 class Assessment:
     """The verdict on a cluster's health, with its problems and what each node serves.
 
-    `problems` lists the worst problem first. `next_failure` tells the operator in words what would
+    `problems` lists the worst problem first. `next_failure` describes for the operator what would
     happen after one more failure.
     """
 

@@ -62,7 +62,7 @@ class _Votes:
 
     @property
     def tolerated(self) -> int:
-        """How many more voters may fail, such that the links of the others let them elect one."""
+        """How many more voters may fail while the links of the rest still allow an election."""
         count = self.spare
         while count > 0 and self.links.election_blocking_failures(
             self.current, len(self.voters), count
@@ -72,7 +72,9 @@ class _Votes:
 
     @property
     def needed_for_links(self) -> list[str]:
-        """The voters without which the others may elect no leader, if there is one to spare."""
+        """The voters whose failure might leave the rest too poorly connected to elect a leader,
+        although a majority would remain.
+        """
         fatal = self.links.election_blocking_failures(self.current, len(self.voters), 1)
         return [name for (name,) in fatal] if self.spare > 0 else []
 
@@ -295,7 +297,7 @@ def _why_no_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> st
 
 
 def _majority_advice(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
-    """Returns the one step for a cluster without a majority."""
+    """Returns the operator's next step for a cluster without a majority."""
     wrong, empty = _without_disks(votes, status)
     full = _full_disks(votes, status)
     hung = [name for name in votes.idle if name not in full]
@@ -392,7 +394,9 @@ def _lacks_only_space(votes: Sequence[_Votes], status: cluster_pb2.GetStatusResp
 
 
 def _without_spare_text(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
-    """Says what the next failure costs a group that has a majority, but no voter to spare."""
+    """Describes the effect of one more failure on a group that has a majority, but no voter to
+    spare.
+    """
     if len(votes.voters) == 1:
         if any(node.member == "learner" for node in status.nodes):
             return f"if {votes.voters[0]} fails, pushes stop until a learner takes over"

@@ -72,13 +72,13 @@ def _reported(status: cluster_pb2.GetStatusResponse) -> Links:
 
 
 def _unconnected(status: cluster_pb2.GetStatusResponse) -> set[str]:
-    """Returns the nodes that answer the asked one, but have no Raft connection with it."""
+    """Returns the nodes that respond to the reporting node, but have no Raft connection with it."""
     replicas = (replica for group in status.groups for replica in group.replicas)
     return {r.node for r in replicas if r.reachable and not r.connected} - {status.answered_by}
 
 
 def _taking_part(status: cluster_pb2.GetStatusResponse, links: Links) -> list[str]:
-    """Returns the members that may join in Raft. The links of the others are down anyway."""
+    """Returns the members that can take part in Raft. The links of the others are down anyway."""
     out_of_service = {node.name for node in status.nodes if node.problem or is_too_old(node.level)}
     running = {
         replica.node

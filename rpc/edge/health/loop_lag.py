@@ -1,6 +1,6 @@
 """Measures how late the event loop runs its work, and logs the stack that blocks it.
 
-A thread does this and no background job, because a blocked loop cannot look at itself.
+This runs in a thread, not as a background job, because a blocked loop cannot inspect itself.
 """
 
 from __future__ import annotations

@@ -282,7 +282,7 @@ def _is_running(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
 
 
 def _has_never_answered(node: cluster_pb2.NodeStatus) -> bool:
-    """Returns whether only the address is known under which a node was added."""
+    """Returns whether nothing is known about a node but the address with which it was added."""
     return bool(node.peer_address) and not node.grpc_address
 
 
@@ -480,7 +480,7 @@ def _of_role(
 def _wrong_disk(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
     """Returns the problem that the cluster has refused a node's disk.
 
-    The node's own advice is left out, because the node cannot know whether there is a majority.
+    The node's own advice is omitted, because the node cannot know whether there is a majority.
     """
     name = node.name
     finding = re.match(r".*?\(said by [^)]*\)|[^;]*", node.problem)
@@ -505,7 +505,7 @@ def _wrong_disk(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusRespo
 
 
 def _replacement(name: str, *, on: str) -> str:
-    """Returns the steps that give up a node's data. They need a working majority."""
+    """Returns the steps that discard a node's data. They need a working majority."""
     emptying = advice_to_empty(name, is_damaged=True, needs_majority=False)
     return f"{emptying}; start {name} on {on}; quorepo node replace {name}"
 

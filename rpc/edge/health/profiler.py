@@ -135,7 +135,7 @@ async def _read(reader: asyncio.StreamReader, report: _Reported) -> None:
 
 
 def _cpu_times() -> dict[int, tuple[str, int]]:
-    """Name and nanoseconds of each process, as the kernel tells them."""
+    """Name and nanoseconds of each process, as the kernel reports them."""
     found = {}
     for part, pids in node_pids().items():
         for pid in pids:

@@ -146,7 +146,7 @@ class Readiness:
         self.are_others_better = bool(pushing) and name not in pushing
         self._slow_service.is_outdone = self.are_others_better
 
-        # A node that is starting or cut off cannot tell what the others serve.
+        # A node that is starting or partitioned cannot know what the others serve.
         is_informed = any(s.node == name and s.clones and not s.may_be_old for s in services)
         is_alone = is_informed and pushing <= {name}
         self._alone_checks = self._alone_checks + 1 if is_alone else 0
@@ -273,7 +273,9 @@ class Readiness:
         )
 
     async def _ask(self) -> Service:
-        """Returns what this node serves, within a timeout so that the caller does not give up."""
+        """Returns what this node serves, within a timeout so that the caller's own timeout does not
+        expire first.
+        """
         name = self._node.name
         if self.is_leaving or self._stopping.is_set():
             return Service(name, clones=False, pushes=False, why="it is stopping")

@@ -27,7 +27,7 @@ class Service:
 
     @property
     def what(self) -> str:
-        """What the node serves, in words."""
+        """A description of what the node serves."""
         if not self.clones:
             return "possibly pushes and clones" if self.why == CUT_OFF else "nothing"
         return "pushes and clones" if self.pushes else "clones only"

@@ -61,7 +61,7 @@ class SendRequest(Protocol):
     async def __call__[T](
         self, request: SourceRequest[T], on_progress: Callable[[int, int], None]
     ) -> T:
-        """Sends a request, passes on its progress, and returns its result."""
+        """Sends a request, reports its progress, and returns its result."""
 
 
 class _EndedError(Exception):

@@ -172,7 +172,7 @@ class SourceClient:
 
     def common(self, remote: Remote, tip: bytes, haves: Collection[bytes]) -> set[bytes]:
         """Returns those of the commits `haves` that the server acknowledges in a fetch negotiation.
-        It may leave out their ancestors.
+        It may omit their ancestors.
 
         Older servers need a want. They get `tip`, which is a have too, so that the pack is empty.
         """
@@ -226,7 +226,8 @@ class SourceClient:
         """Asks the server's LFS batch API for these (id, size) files, and returns the download link
         and headers of each that it would send, by id.
 
-        It raises if the server reports an outage for any file, which must not pass for its lack.
+        It raises if the server reports an outage for any file, which must not be mistaken for a
+        missing file.
         """
         objects = [{"oid": oid.hex(), "size": size} for oid, size in files]
         body = {"operation": "download", "transfers": ["basic"], "objects": objects}
@@ -332,7 +333,7 @@ class SourceClient:
         *,
         has_bare_pack: bool = False,
     ) -> Iterator[bytes]:
-        """Yields the data packets of an answer. Raises if it reports an error, or is cut off.
+        """Yields the data packets of a response. Raises if it reports an error, or is truncated.
 
         A pack from a server without side-band is yielded as if it had its band.
         """

@@ -33,7 +33,7 @@ from quorepo.rpc.edge.imports.source_messages import (
 from quorepo.storage.workers.job_frames import valid_text
 from quorepo.version import __version__
 
-# Some servers tell git from a browser by the start of this header.
+# Some servers distinguish git from a browser by the start of this header.
 AS_GIT = {"User-Agent": f"git/quorepo-{__version__}"}
 AS_GIT_LFS = {"User-Agent": f"git-lfs/quorepo-{__version__}"}
 
@@ -81,8 +81,9 @@ class RequestFailed(Exception):
 class Retries:
     """A policy for retrying after transient failures, with exponential backoff.
 
-    It gives up if the server asks for a pause above `wait_s_max`, because the request would occupy
-    one of the node's few slots meanwhile. For a mirror, that pause delays the next run instead.
+    It stops retrying if the server asks for a pause above `wait_s_max`, because the request would
+    occupy one of the node's few slots meanwhile. For a mirror, that pause delays the next run
+    instead.
     """
 
     count: int
@@ -94,7 +95,7 @@ class Retries:
     def of(cls, settings: RemoteSettings, *, is_mirror: bool, is_lfs: bool = False) -> Retries:
         """Returns the retry policy of an import or a mirror.
 
-        Mirrors give up early, because readers may be waiting, and another run follows.
+        Mirrors stop retrying early, because readers may be waiting, and another run follows.
         """
         if is_mirror:
             return cls(_RETRIES, settings.first_retry_s, _MIRROR_PAUSE_S_MAX)
@@ -224,7 +225,7 @@ def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Reques
 
 
 def _kind_of(error: BaseException) -> FailureKind:
-    """Returns "Unreachable" for a failure of the network, which may pass by itself."""
+    """Returns "Unreachable" for a failure of the network, which may be transient."""
     if isinstance(error, socket.gaierror):
         return "Unreachable" if error.errno == socket.EAI_AGAIN else "SourceFailed"
     is_network = isinstance(error, OSError) and not isinstance(error, ssl.SSLError)

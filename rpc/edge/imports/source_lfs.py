@@ -93,7 +93,9 @@ class _Answer(msgspec.Struct):
 
 
 class _LinkRefused(RequestFailed):
-    """Raised for a status that an expired link may get, so that only a new link can tell."""
+    """Raised for an HTTP status that may only mean that the link has expired, so a new link must be
+    tried.
+    """
 
 
 class _FileRefused(RequestFailed):
@@ -279,7 +281,7 @@ class _Batch:
             raise RequestFailed(
                 "SourceNotAllowed", "an LFS link has a scheme that is not allowed"
             ) from None
-        except msgspec.MsgspecError, ValueError, RecursionError:  # whose words may quote a link
+        except msgspec.MsgspecError, ValueError, RecursionError:  # whose message may quote a link
             raise RequestFailed(
                 "SourceFailed", f"the LFS answer of {self._host} is malformed"
             ) from None
@@ -338,7 +340,7 @@ class _Batch:
                 raise RequestFailed("SourceDown", words, status=200)
 
     def _put(self, found: _Object | None, file: LocalLfsFile) -> None:
-        """Uploads a file. No link means that the server has it already. Raises RequestFailed."""
+        """Uploads a file. No link means that the server already has it. Raises RequestFailed."""
         if found is None or found.error:
             cause = (
                 _describe(self._settings, found.error) if found and found.error else "(no answer)"
@@ -363,7 +365,7 @@ class _Batch:
     def _deliver(
         self, method: str, found: _Object, link: _Link, kind: str, body: bytes | BinaryIO, size: int
     ) -> bool:
-        """Sends a body. Returns False if only another batch can tell whether it was stored."""
+        """Sends a body. Returns False if only another batch can show whether it was stored."""
         headers = {"content-type": kind, "accept": TYPE}
         headers |= _own_headers(self._settings, link)
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
@@ -379,7 +381,7 @@ class _Batch:
     def _link_refusal(
         self, response: urllib3.BaseHTTPResponse, link: _Link, words: str
     ) -> RequestFailed:
-        """Returns the failure without the server's words, which may quote the link."""
+        """Returns the failure without the server's message, which may quote the link."""
         settings = self._settings
         failed = refusal(settings, response, self._host, words, may_quote=False)
         if failed.status not in _EXPIRED or failed.wait_s:

@@ -67,7 +67,7 @@ class _Pause:
     """
 
     counter: int  # of the revision that had them
-    put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest look
+    put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest check
 
 
 def packs_without_tables(
@@ -222,7 +222,9 @@ class Derivation:
             self._queue.put_nowait((Derive(digest), repository))
 
     def _watch_pause(self, repository_id: str, end_s: float, last: object) -> None:
-        """Ends a pause at `end_s`, or when its newest look is still the `last` one."""
+        """Ends a repository's cooldown at `end_s`, or earlier if its newest postponed check is
+        still `last`.
+        """
         put_off = self._pauses[repository_id].put_off
         if self._loop.time() >= end_s or (put_off is not None and put_off is last):
             self._end_pause(repository_id)

@@ -1,9 +1,9 @@
 """Finds the repositories that need maintenance, at a cost proportional to the number of changes
 rather than of repositories.
 
-Every node follows the table of transactions, so a new leader knows at once which repositories have
-too many packs. A slow round over all repositories finds the rest: those that had too many packs
-before this process started, and those whose prune is due by time alone.
+Every node follows the table of transactions, so a new leader knows immediately which repositories
+have too many packs. A slow round over all repositories finds the rest: those that had too many
+packs before this process started, and those whose prune is due by time alone.
 """
 
 from __future__ import annotations
@@ -133,8 +133,8 @@ class DueRepositories:
 
     @property
     def is_between_rounds(self) -> bool:
-        """Whether no periodic scan over all repositories is under way, so that the next step starts
-        a new one.
+        """Whether no periodic scan over all repositories is in progress, so that the next step
+        starts a new one.
         """
         return not self._after
 

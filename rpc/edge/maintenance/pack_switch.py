@@ -60,7 +60,7 @@ class MaintenanceOutcome:
     bytes_removed: int = 0
     bytes_added: int = 0
     objects: int = 0  # in the new pack
-    objects_dropped: int = 0  # pruned, or repeated ones that were left out
+    objects_dropped: int = 0  # pruned, or omitted as duplicates
     lfs_files_dropped: int = 0
     lfs_bytes_dropped: int = 0
 

@@ -88,8 +88,8 @@ class Repacks:
         """Returns the digests of the packs to check for being *tangled*: having many deltas whose
         bases a clone would not include. Such packs are rewritten.
 
-        A pushed pack is checked at once. In its repository's turn any large pack is, unless nothing
-        changed since its last check. A fork's inherited packs never are. Loads nothing.
+        A pushed pack is checked immediately. In its repository's turn any large pack is, unless
+        nothing changed since its last check. A fork's inherited packs never are. Loads nothing.
         """
         reader = self._states.reader(GROUP_STORAGE)
         rows = await asyncio.to_thread(reader.packs, repository_id)

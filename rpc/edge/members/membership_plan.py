@@ -366,7 +366,7 @@ def _assess_lag(
 
 
 def _lost(before: Sequence[GroupReplica], after: Sequence[GroupReplica]) -> frozenset[bytes]:
-    """Packs that no remaining replica is known to hold. Unreachable replicas are not counted on."""
+    """Packs that no remaining replica is known to hold. Unreachable replicas are not relied on."""
     staying = {m.replica_id for m in after}
     full = [m for m in before if m.replica_id in staying and m.reachable and m.full]
     named = frozenset(digest for m in before for digest in m.missing)

@@ -145,8 +145,7 @@ class PeerChannels:
         """Makes a gRPC call to another node with the original caller's token, and returns the
         response. Raises NoAnswer.
 
-        The caller's token goes along. It never leaves the machine without TLS, and a call that was
-        passed on is not passed on again.
+        The token never leaves the machine without TLS, and a forwarded call is not forwarded again.
         """
         if self._credentials is None and not is_local_endpoint(address):
             raise NoAnswer(

@@ -52,7 +52,7 @@ def state_problems(status: View, cluster: core_pb2.CoreStatus) -> Iterator[State
 def _worst_of_state(
     status: View, state: core_pb2.CoreState, cluster: core_pb2.CoreStatus
 ) -> StateProblem | None:
-    """Returns the gravest problem of one of a node's states, if it has any."""
+    """Returns the most severe problem of one of a node's states, if it has any."""
     node = status.node
     which = f"{node}'s state of group {state.group}"
     was_repaired = state.repaired_ms > max(0, status.condition.clock_ms - _REPAIR_SHOWN_MS)

@@ -67,7 +67,7 @@ class MirrorAuthorizer:
     async def require_outbound(self, *, learner_may: bool = False) -> None:
         """Raises Unavailable or Rejected if this node must not talk to other servers."""
         if self.outbound_policy.is_rehearsal:
-            # As Unavailable, a client would repeat it for an hour.
+            # As Unavailable, a client would retry it for an hour.
             raise Rejected("no mirror runs in a rehearsal")
         if reason := await self.outbound_policy.reason(learner_may=learner_may):
             raise Unavailable(f"no mirror runs here, because {reason}")

@@ -234,7 +234,7 @@ class CacheRead:
         self._later("note", work)
 
     def _later(self, key: str, work: Callable[[CacheWriter], Awaitable[None]]) -> None:
-        """Starts a write that no reader needs. A later reader repeats it if it is left out."""
+        """Starts a write that no reader needs. A later reader retries it if it is skipped."""
         if not (self.stand_in or self._fills.is_running(self._first_seen, key)):
             with contextlib.suppress(Unavailable):
                 self._fills.start(self._first_seen, self._session, [key], work)
@@ -265,7 +265,9 @@ class CacheRead:
         return listing
 
     async def _follow_later(self, mirror: Mirror, view: RepositoryView, listing: Listing) -> None:
-        """Starts background writes if the listing outdates HEAD, stored refs or the status."""
+        """Starts background writes if the listing shows that HEAD, stored refs or the status are
+        stale.
+        """
         head = listing.view.head or b""
         if head != mirror.state.head and not self._session.options.refuse_stale:
             self._note(lambda state: replace(state, head=head))  # `_stored_refs` needs it
@@ -392,7 +394,7 @@ class CacheRead:
         return ends
 
     async def _bring_available(self, oids: Collection[bytes]) -> None:
-        """Brings the objects, except those that the forge refuses."""
+        """Downloads the objects, except those that the forge refuses."""
         try:
             await self._bring(set(oids))
         except NotFound:
@@ -411,7 +413,7 @@ class CacheRead:
     async def _without_foreign(self, view: RepositoryView, request: FetchRequest) -> FetchRequest:
         """Drops the haves and shallow commits that may belong to a former repository at this path.
 
-        An acknowledgement or a delta would tell of them.
+        An acknowledgement or a delta would reveal them.
         """
         claimed = {*request.haves, *request.client_shallow}
         known = await self._fills.reached(view, claimed)
@@ -457,7 +459,9 @@ class CacheRead:
         ]
 
     async def _unknown(self, wants: set[bytes]) -> set[bytes]:
-        """Returns the wants that the forge has not shown, and that nothing shown reaches here."""
+        """Returns the wants that the forge has not shown, and that are not reachable here from any
+        object that it has shown.
+        """
         unknown = unlisted(wants - self._confirmed, self._listings)
         if stored := await self._fills.stored(await self._view(), unknown):
             self._confirmed |= self._session.last_confirmed(_TIPS_BY_ID_MAX)
@@ -555,7 +559,7 @@ class CacheRead:
                 **passed,
             }
 
-        # The forge is down, so nobody can tell whether it has the files that are not stored.
+        # The forge is down, so it is unknown whether it has the files that are not stored.
         here = await sizes(await self._view(), [file.oid for file in asked])
         down = Unavailable(f"the cache does not have this LFS file; {self.warning.strip()}")
         return {file.oid: down for file in asked if file.oid not in here}

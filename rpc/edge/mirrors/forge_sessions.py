@@ -48,7 +48,7 @@ Lane = Literal["question", "download", "first download", "pass-through"]
 VERDICT_S = 60.0
 _REFUSAL_S, _SESSION_S, _LOG_S = 10.0, 600.0, 10.0
 _ANONYMOUS_WAIT_S = 1.5  # for the budget of refusals; most such clients have a token to try next
-_BURST, _PAUSE_S = 4, 1.0  # a few listings start at once, and then one in each pause
+_BURST, _PAUSE_S = 4, 1.0  # a burst of a few listings, and then one in each pause
 _PREFIXES_MAX, _PREFIX_BYTES_MAX, _LISTINGS_MAX = 5000, 1000, 64
 _COST_MAX, _SESSION_COST = 500_000, 20  # in refs, of about 500 bytes each
 _OLDER_COST_MAX, _CONFIRMED_MAX = 50_000, 20_000  # the forge is asked again about the rest
@@ -401,7 +401,7 @@ class Session:
         *,
         is_verdict: bool = True,
     ) -> T:
-        """Sends a request, and repeats it once after a fault or a short pause."""
+        """Sends a request, and retries it once after a fault or a short pause."""
         sessions, mirror, wait_s = self._sessions, self.mirror, self.options.wait_s
 
         async def attempt() -> T:

@@ -93,7 +93,7 @@ def _answer(
         common, *boundary = (tuple(dict.fromkeys(oids)) for oids in found.values())
         return Negotiation(common, is_ready, *boundary)
 
-    # A forge that is ready may wait for `done`, where our client expects the pack at once.
+    # A forge that is ready may wait for `done`, where our client expects the pack immediately.
     for done in sorted({sends_pack(request, Negotiation()), True}):
         packets = client.exchange(*_encoded(remote, request, done))
         with client.converting_errors(), contextlib.closing(packets):

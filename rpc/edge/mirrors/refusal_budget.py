@@ -1,7 +1,8 @@
 """Rate-limits a cache's failed logins at its forge, without locking out clients whose credentials
 are valid.
 
-Only the forge can tell a new job's token from a bad one. So a flood is slowed down, not cut off.
+Only the forge can distinguish a new job's token from a bad one. So a flood is throttled, not
+blocked.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Schedules the runs of all mirrors, and records their results.
 
 The leader of the storage group runs all mirrors. Its schedule is in memory: a new leader checks
-every push mirror at once, and spreads the pull mirrors over some minutes.
+every push mirror immediately, and spreads the pull mirrors over some minutes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _TICK_S, _IDLE_TICK_S = 0.2, 1.0
 # have a set of slots of their own.
 _RUNS_MAX, _RUNS_OF_A_SERVER_MAX, _RETRIES_MAX = 8, 3, 2
 _FIRST_RETRY_S, _RETRY_S_MAX = 2.0, 300.0
-# Changes start a few runs at once, and then one in each pause. GitHub advises six pushes a minute.
+# Changes start a burst of a few runs, then one in each pause. GitHub advises six pushes a minute.
 _BURST, _PUSH_PAUSE_S = 6, 10.0
 _READ_PAUSE_S = 1.0  # the same for the runs that readers of a mirrored folder ask for
 _SPREAD_S_MAX, _TEND_S = 300.0, 3600.0
@@ -176,7 +176,7 @@ class MirrorRunner:
         self._followed: set[Key] = set()
         self._turns: dict[Key, _Turn] = {}
         self._heap: list[tuple[float, Key]] = []  # due times; an outdated one only causes a check
-        self._ready: set[Key] = set()  # the only turns that a tick looks at
+        self._ready: set[Key] = set()  # the only turns that a tick checks
         self._running: dict[Key, _Turn] = {}  # also those that are ending
         self._spares = self.pulls.spares
         self._reported: dict[tuple[str, str], float] = {}  # when, by step and path
@@ -232,7 +232,8 @@ class MirrorRunner:
             self._reviewed = time.monotonic()
 
     async def _update_charge(self) -> bool:
-        """Polls, and returns whether this node is in charge. Raises QuorepoError if it cannot tell.
+        """Polls, and returns whether this node is in charge. Raises QuorepoError if that is
+        unknown.
 
         The schedule and the pulls survive that error, since each pull's writes are checked.
         """

@@ -138,7 +138,7 @@ class _Transfer:
 
     async def run(self, is_mirrored: Callable[[bytes], bool], overwrite: bool) -> None:
         theirs = "sha256" if "object-format=sha256" in self._offers else "sha1"
-        if self._may_be_undecided():  # only a push tells, and a refused one names the cause
+        if self._may_be_undecided():  # only a push shows it, and a refused one names the cause
             theirs = self._view.object_format.value
             self._offers.add(f"object-format={theirs}")
         view = self._view = self._view.in_format(ObjectFormat(theirs))
@@ -279,7 +279,7 @@ class _Transfer:
             return ""
         if self._sizes.failure is not None:
             raise self._sizes.failure
-        # The remote's words go last, because the status cuts a long reason.
+        # The remote's message goes last, because the status truncates a long reason.
         reason = f"{steps[done].hex()} does not fit into one push ({_REMEDY}): {self._sizes.reason}"
         self._unfit.add(name)
         waiting = {n: refs[n] for n in self._updates if theirs.get(n) != refs[n]}

@@ -1,4 +1,4 @@
-"""Tells the clients of a mirrored folder about the refs that its last run failed to update."""
+"""Reports to a mirrored folder's clients which refs a mirror's last run failed to update."""
 
 from __future__ import annotations
 

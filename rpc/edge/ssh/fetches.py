@@ -57,7 +57,7 @@ class _NewAcksReply:
         self.is_refusal = False  # an ERR packet, which ends the conversation
 
     def announce(self, size: int) -> None:
-        """Does nothing: SSH needs no length."""
+        """Ignores the response's announced size, because SSH has no Content-Length."""
 
     async def write(self, data: Bytes) -> bool:
         if data and not self._begun:

@@ -81,7 +81,7 @@ class LfsCommands:
                 f"{command[:64]!a} is neither a download nor an upload of git-lfs"
             )
         operation: Operation = "upload" if found[3] == "upload" else "download"
-        path = normalize_address(found[2])  # the guard refuses each change of a moment with words
+        path = normalize_address(found[2])  # the guard refuses, with a reason, writes to the past
         return LfsCommand(self, identity, found[1], path, operation, peer, agent)
 
 

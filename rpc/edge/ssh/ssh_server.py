@@ -269,7 +269,7 @@ class _Connection(asyncssh.SSHServer):
             why = self._why_refused or str(exc or "no key of a user")
             self._server.refused_logins.report("ssh", self._peer, why=why, user=self._expired_user)
         for task in self._tasks:
-            task.cancel()  # a client that went away ends the work for it
+            task.cancel()  # a client's disconnect cancels its work
 
     def public_key_auth_supported(self) -> bool:
         return True
@@ -349,7 +349,7 @@ class _Connection(asyncssh.SSHServer):
         stdout: asyncssh.SSHWriter[bytes],
         stderr: asyncssh.SSHWriter[bytes],
     ) -> int:
-        """Serves one command; gives its exit status."""
+        """Serves one command, and sends its exit status."""
         assert self._ctx is not None
         identity = self._ctx.identity
         channel = stdin.channel

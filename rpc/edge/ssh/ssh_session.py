@@ -134,7 +134,7 @@ class GitCommand:
         return "ok"
 
     async def _authorize_fetch(self, asked: str) -> str:
-        """Authorizes a read, and returns the address to serve. Tells the client of a rename."""
+        """Authorizes a read, and returns the address to serve. Notifies the client of a rename."""
         present = await self._commands.guard.authorize_fetch(asked)
         if present != asked:
             self._remark(rename_notice(path_of(asked), present, self._commands.advertise.ssh_url))
@@ -144,7 +144,7 @@ class GitCommand:
         self._notify(f"remote: {text}")
 
     def _warn(self) -> bool:
-        """Tells the client if it may get old refs, also in `git ls-remote` and an empty fetch."""
+        """Warns the client if it may get stale refs, also in `git ls-remote` and an empty fetch."""
         if warning := self._commands.stale_reads.warning():
             self._remark(warning)
         return bool(warning)

@@ -1,7 +1,7 @@
 """Prepares the cluster's status for drawing on its web page: the nodes, and the leader elections on
 a time axis.
 
-Must not assess health: the words come from `health/assessment.py`.
+Must not assess health: the texts come from `health/assessment.py`.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class FilePages:
         location = await self.locations.entry_or_redirect(page)
         if isinstance(location, str):
             return page.redirect(location)
-        if location.entry.type == TREE:  # a document's link does not tell a folder from a file
+        if location.entry.type == TREE:  # a document's link may point to a folder or a file
             return page.redirect(location.url("tree"))
 
         marks = LineSelection.of(page, "blob")

@@ -1,4 +1,6 @@
-"""The text of a file as HTML: numbered lines, or a rendered document. Owns where it is cut."""
+"""The text of a file as HTML: numbered lines, or a rendered document. Decides where it is
+truncated.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ _SHOWN_BYTES_MAX = 512 * 1024
 _SHOWN_LINES_MAX = 20_000
 _LINE_LENGTH_MAX = 5000
 _PART_STEP = 1000  # a later part begins at a multiple, so that nearby marks share its cached HTML
-_LINES_BEFORE = 15  # a marked line; even the longest ones leave room for it on the page
+_LINES_BEFORE = 15  # a marked line; even the longest ones leave space for it on the page
 _CPU_S = 1.5
 _PAUSE_S = 60.0  # after a document or a diff got no answer; the workers may only have been busy
 _KEPT_BYTES = 16 * 1024 * 1024
@@ -329,7 +331,7 @@ class FileTexts:
 
 
 def _with_whole_lines(code: Code, numbers: list[int], name: str, text: Text) -> Code:
-    """Replaces truncated lines with those of `text`, without colours, while the page has room."""
+    """Replaces truncated lines with those of `text`, without colours, within the page's limit."""
     whole = dict(enumerate(text.lines, text.first_line))
     lines, cut = list(code.lines), set(code.cut_lines)
     room = HTML_LENGTH_MAX - sum(map(len, lines))

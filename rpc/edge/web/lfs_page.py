@@ -50,7 +50,7 @@ class LfsPage:
         files = [(blob.entry.path, blob.pointer) for blob in found.items if blob.pointer]
         stored = await self.lfs_files.sizes(view, {each.oid for _, each in files})
 
-        # One extra lock tells where the next page starts.
+        # One extra lock shows where the next page starts.
         locks, totals = await self.states.in_group(
             view.group,
             lambda state: (

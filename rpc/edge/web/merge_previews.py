@@ -1,7 +1,7 @@
 """Finds what `BASE...HEAD` shows: the changes that a merge of HEAD would make to BASE.
 
 Nothing is stored or cached. The merge reads only the two commits and their ancestors, so its result
-tells a visitor who may read both nothing new.
+reveals nothing new to a visitor who may read both.
 """
 
 from __future__ import annotations

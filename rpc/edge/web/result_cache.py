@@ -1,7 +1,7 @@
 """Caches results that web pages compute. The keys contain object ids, so a result never becomes
 stale.
 
-A page looks here only after it has checked that the visitor may see the commit.
+A page reads this cache only after it has checked that the visitor may see the commit.
 """
 
 from __future__ import annotations

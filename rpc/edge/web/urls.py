@@ -46,12 +46,12 @@ class Urls:
         return f"{self.prefix}/-/{name}{query_of(query)}"
 
     def repository(self, path: str, /, *parts: str | bytes, **query: Value) -> str:
-        """Returns the URL of a repository's page. Empty parts and values are left out."""
+        """Returns the URL of a repository's page. Empty parts and values are omitted."""
         below = "/".join(quote(part) for part in parts if part)
         return f"{self.prefix}/{quote(path)}.git/{below}{query_of(query)}"
 
 
 def query_of(values: dict[str, Value]) -> str:
-    """Returns a URL's query with its `?`, or an empty text. Empty values are left out."""
+    """Returns a URL's query with its `?`, or an empty text. Empty values are omitted."""
     given = {name: value for name, value in values.items() if value not in (None, "", b"")}
     return f"?{urlencode(given, safe='/')}" if given else ""

@@ -134,7 +134,7 @@ class Dispatch:
     async def _confirm(self, term: int) -> bool:
         """Confirms this node's leadership; returns False as soon as its term is over.
 
-        Raises Unavailable on a leader that is cut off.
+        Raises Unavailable on a partitioned leader.
         """
         confirming = asyncio.create_task(self._states.confirm(), name="confirm")
         try:

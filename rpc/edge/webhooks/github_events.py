@@ -1,6 +1,6 @@
 """The bodies of webhooks, as GitHub's events. The caller decides who may hear of an event.
 
-The ids of users and the times of a repository are left out: receivers want integers there.
+The ids of users and the times of a repository are omitted: receivers want integers there.
 """
 
 from __future__ import annotations

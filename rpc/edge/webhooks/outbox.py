@@ -201,7 +201,7 @@ class Outbox:
                 failures += 1
             except QuorepoError as error:
                 why = error.message
-            except Exception:  # one odd event must not end the other webhooks
+            except Exception:  # one odd event must not stop the other webhooks
                 log.exception(
                     "delivery failed with an internal error", extra=fields(delivery=due.id)
                 )

@@ -1,4 +1,4 @@
-"""Bounds the deliveries under way, so that slow receivers leave capacity for all others."""
+"""Limits concurrent webhook deliveries, so that slow receivers leave capacity for all others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides how many requests a receiver gets at once, from how its earlier ones ended.
+"""Decides how many concurrent requests a webhook receiver gets, from the outcomes of earlier ones.
 
 A receiver often still handles a request that has timed out. So more requests than it can answer in
 time cause retries, which keep it overloaded. The window grows while answers are quick, and shrinks
@@ -28,7 +28,7 @@ class Outcome(NamedTuple):
     is_delivered: bool
     is_retry: bool  # the receiver has failed this delivery before
     took_s: float
-    others: int  # the requests that were under way when it began
+    others: int  # the requests that were in flight when it began
     answered_meanwhile: int  # the other requests that succeeded while it ran
 
 
@@ -45,12 +45,12 @@ class Window:
 
     @property
     def slots(self) -> int:
-        """The number of requests that may run at once, including retries."""
+        """The number of requests that may run concurrently, including retries."""
         return int(self.size)
 
     @property
     def retry_slots(self) -> int:
-        """The number of retries that may run at once. If possible, they leave one slot free."""
+        """How many retries may run concurrently. If possible, they leave one slot free."""
         return max(1, min(int(self.retry_size), self.slots - 1))
 
     def after(self, outcome: Outcome) -> Window:
