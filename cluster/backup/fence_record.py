@@ -48,13 +48,19 @@ class FenceRecord:
 
     @classmethod
     def read(cls, data_dir: Path, cluster_id: str) -> FenceRecord:
-        """Reads this cluster's record, or a blank one. Raises FatalError (EXIT_CONFIG)."""
+        """Reads from the data directory which backup timeline this cluster writes, and whether it
+        is superseded; returns a blank record if none is saved for it.
+
+        Raises FatalError (EXIT_CONFIG).
+        """
         found = cls._load(data_dir)
         return found if found and found.cluster_id == cluster_id else cls(cluster_id)
 
     @classmethod
     def had_unencrypted_archive(cls, data_dir: Path) -> bool:
-        """Returns whether the node's last archive had no key, also under a former cluster id."""
+        """Returns whether the backup archive that this node last used was unencrypted, even if the
+        node had another cluster id then.
+        """
         try:
             found = cls._load(data_dir)
         except FatalError, OSError:  # the core reports the damage, and it proves no consent
@@ -77,4 +83,5 @@ class FenceRecord:
             ) from error
 
     def save(self, data_dir: Path) -> None:
+        """Writes this record durably to `standing.json` in the data directory."""
         write_durably(data_dir / _FILE, encode_checked(dataclasses.asdict(self)))

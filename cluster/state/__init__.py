@@ -1,1 +1,3 @@
-"""The replicated state machine: a pure apply over SQLite, its store and its readers."""
+"""A group's replicated state: the deterministic state machine, its SQLite database, and the readers
+of that database.
+"""

@@ -1,4 +1,4 @@
-"""Finds the log entry at which a bug makes apply raise.
+"""Finds which log entry makes the state machine raise an exception because of a bug.
 
 Apply works in batches and defers writes to a batch's end, so an exception does not show its entry.
 The search applies the failed batch again, one entry at a time. It runs only the state machine,

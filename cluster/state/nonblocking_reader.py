@@ -57,7 +57,9 @@ class NonblockingReader:
         self._named = (0, 0)  # the CURRENT that was read last: inode, time
 
     def close(self) -> None:
-        """Closes the file permanently: a request that outlives its edge must not open it again."""
+        """Closes the SQLite connection permanently, so that a request that is still running after
+        shutdown cannot reopen it.
+        """
         self._is_closed = True
         self._disconnect()
 

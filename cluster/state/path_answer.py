@@ -29,7 +29,9 @@ class PathAnswer:
 
     @property
     def is_fork(self) -> bool:
-        """Whether the request that stored this record creates a separate fork."""
+        """Whether the request creates a separate fork, which shares no packs with its source, as
+        opposed to being a push or an import.
+        """
         return self.source is not None
 
     def encode(self) -> bytes:

@@ -294,7 +294,7 @@ class StateReader:
         return [NodeRow._make(row) for row in rows]
 
     def was_admitted(self, replica_id: str) -> bool:
-        """Returns whether the replica joined with a token."""
+        """Returns whether a replica was admitted to the cluster by redeeming a join token."""
         with self._reading() as (_, connection):
             check_rows(connection, "join_tokens_by_replica", replica_id)
             found = connection.execute(
@@ -347,7 +347,8 @@ class StateReader:
     # ---- connections
 
     def changed_repositories(self, after_index: int, limit: int) -> tuple[set[str], int, bool]:
-        """Reads which repositories the next `limit` or so transactions after a log index changed.
+        """Returns the ids of the repositories changed by about the next `limit` transactions after
+        the log index `after_index`.
 
         Returns: their ids, the log index up to which it has read, and whether more may follow.
         The rows are not checked, so they may only tell a background job where to look.
@@ -400,7 +401,8 @@ class StateReader:
             )
 
     def prune_changes(self, repository_id: str, after_counter: int) -> PruneChanges | None:
-        """Returns the current packs, and the ref values set after revision `after_counter`.
+        """Returns a repository's current packs and the objects that its refs were set to after
+        revision `after_counter`, to check that a prune prepared then is still safe.
 
         Since then, every ref and a detached HEAD has pointed only to its value of that revision or
         to one of `roots`. Returns None for an unknown id.

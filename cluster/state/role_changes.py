@@ -14,7 +14,9 @@ from quorepo.cluster.state.machine.lookups.access import GrantRow
 
 
 class Place(NamedTuple):
-    """A position in the folder hierarchy, with the effective grant of each user and group there."""
+    """The effective grant of each user and group on one repository or folder, including the grants
+    inherited from enclosing folders.
+    """
 
     scopes: Sequence[str]  # the narrowest first
     deciding: dict[str, GrantRow]
@@ -48,8 +50,8 @@ class Gain(NamedTuple):
 
     @property
     def lifts_exclusion(self) -> bool:
-        """Whether the copy or move drops a grant of the role `none`, which had shut the user or
-        group out despite a wider grant that covers both the old and the new path.
+        """Whether the user or group gains access because a grant of `none` that denied it no longer
+        applies after a copy or move, so that a grant on a common parent folder takes effect.
         """
         return self.old == "none" and bool(self.old_scope) and not self.is_from_target
 

@@ -10,7 +10,10 @@ from quorepo.storage.objectformat import ObjectFormat
 
 
 class RefRow(NamedTuple):
-    """A ref. What an annotated tag peels to is not known here: it lies in the packs."""
+    """A git ref's full name, and the object id that it points to.
+
+    What an annotated tag peels to is not known here: it lies in the packs.
+    """
 
     name: bytes
     oid: bytes
@@ -56,7 +59,8 @@ class PruneRoots:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PruneChanges:
-    """The ref targets and packs that a repository gained since a revision.
+    """A repository's current packs, and the objects that its refs were set to while a prune was
+    being prepared.
 
     They may need objects that a prune would drop.
     """
@@ -142,6 +146,7 @@ class RepositoryRow:
 
     @property
     def deleted(self) -> bool:
+        """Whether the repository is deleted."""
         return self.deleted_ms is not None
 
     @property

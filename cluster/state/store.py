@@ -87,8 +87,8 @@ class FileActions(Protocol):
     """
 
     def evicted(self, stored: Fork) -> set[bytes]:
-        """Returns those of a repository's new packs that are in the tier and not cached on this
-        disk.
+        """Returns the digests of the packs that a repository gains in the log entry being applied,
+        but that are only in the tier and not on this disk.
 
         They stay absent. The source's id is empty except in a fork.
         """
@@ -255,6 +255,7 @@ class StateStore:
 
     @property
     def group(self) -> int:
+        """The number of the Raft group whose state this is."""
         return self._group
 
     @property
@@ -271,15 +272,17 @@ class StateStore:
 
     @property
     def applied_index(self) -> int:
+        """The index of the last applied log entry."""
         return self._position.applied_index
 
     @property
     def applied_term(self) -> int:
+        """The Raft term of the last applied log entry."""
         return self._position.applied_term
 
     @property
     def log_time_ms(self) -> int:
-        """Log time, Unix ms."""
+        """The log time of the last applied entry, in Unix ms."""
         return self._position.log_time_ms
 
     @property
@@ -548,8 +551,8 @@ class StateStore:
             self._sums.finish_batch(self.applied_index)
 
     def total_at(self, index: int, batches: Iterable[Sequence[Entry]]) -> bytes:
-        """Returns the checksum that all rows would have at `index`, after a dry run of `batches`,
-        ignoring the stored checksums.
+        """Applies `batches` as a dry run up to the log index `index`, and returns the checksum of
+        the whole state there, recomputed from its rows.
 
         Raises Unavailable if the state is beyond that index.
         """
@@ -649,8 +652,8 @@ class StateStore:
             return [key for key in repository_ids if is_deleted(connection, key)]
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-        """Returns which (repository id, digest) pairs were removed, so that their files can be
-        retired at startup.
+        """Returns those of the packs, given as (repository id, digest), that were removed from
+        their repository, so that their files can be retired at startup.
 
         Where the history was cut, that is every pack outside the set. If a later entry adds such
         a pack, apply finds it in retired/.

@@ -68,24 +68,37 @@ class Stores(Protocol):
     """
 
     def claim(self, cluster_id: str) -> bytes:
-        """Creates a tier id in an empty store, and returns it. A retry returns the same id."""
+        """Initializes an empty object store as this cluster's tier, and returns the new tier id.
+
+        A retry returns the same id.
+        """
 
     def store(self, files: Sequence[PendingUpload], cluster_id: str) -> list[bytes]:
-        """Uploads files to the tier and the archive (DESIGN.md, rules S2 and S3), and returns the
-        stored names. Raises only if it could store none.
+        """Uploads packs and LFS files to the tier and the backup archive, and returns the names of
+        those that are now stored.
+
+        See rules S2 and S3 of DESIGN.md. Raises only if it could store none.
         """
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
-        """Checks the tier's id and keys, and registers this cluster there (rule S4)."""
+        """Verifies the tier id in the object store, registers this cluster as one of its users, and
+        checks that the key file still has every encryption key in use.
+
+        This is rule S4 of DESIGN.md.
+        """
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        """Records in the tier how far the cluster has advanced, so that an outdated clone of the
-        cluster deletes nothing (rule D5).
+        """Writes the cluster's progress counters to the tier, so that an outdated clone of the
+        cluster sees that it is behind and deletes nothing.
+
+        This is rule D5 of DESIGN.md.
         """
 
     def has_copy(self, file: log_pb2.PackAddition, *, read: bool) -> bool:
-        """Returns whether the tier has a copy that is not marked as damaged or expired; with
-        `read`, also verifies its bytes (rule E4).
+        """Returns whether the tier has a copy of a pack or LFS file that is not marked as damaged
+        or expired; with `read`, also verifies its bytes.
+
+        See rule E4 of DESIGN.md.
         """
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
@@ -131,8 +144,8 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Records a use of these repositories or LFS files, and returns those for which no use was
-        counted in the last `LEASE_S` seconds.
+        """Returns the repositories or LFS files among `units` whose access counts as a new use,
+        which it does at most once per `LEASE_S` seconds, and remembers the time.
 
         The requests of one clone are one use, but a lease that never lapses is many.
         """
@@ -249,4 +262,5 @@ class CachedDisk:
                 os.utime(self.last_use_path(unit), (unix_s, unix_s))
 
     def close(self) -> None:
+        """Closes the read connections to the group's state."""
         self.reader.close()

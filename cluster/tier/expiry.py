@@ -110,7 +110,9 @@ class Expiry:
         )
 
     def run(self, plan: UnneededFiles, release: Release) -> list[bytes]:
-        """Deletes the planned files that the cluster still does not need, and returns them."""
+        """Deletes the files listed in `plan` from the tier, except those that the cluster needs
+        again by now, and returns the names of the deleted ones.
+        """
         store, names = self._store, sorted(plan.files)
         deleted: list[bytes] = []
 
@@ -155,7 +157,11 @@ class Expiry:
             )
 
     def forget(self, other: str, release: Release, *, is_forced: bool = False) -> None:
-        """Unregisters another cluster. It then deletes nothing, even if it registers again."""
+        """Removes the cluster `other` from the tier's registered users, so that it no longer
+        prevents `tier expire` from deleting files.
+
+        It then deletes nothing, even if it registers again.
+        """
         store, is_twin = self._store, other == copy_of(self._cluster_id)
         self.check_forgettable(other, is_forced=is_forced)
         self.refuse_running(other)
@@ -169,10 +175,12 @@ class Expiry:
         store.bucket.delete(f"{CLUSTERS}/{other}")
 
     def refuse_running(self, other: str = "") -> None:
-        """Raises Rejected if a node of the cluster `other` is running, as shown by its answer to a
-        query object written into the tier (a roll call, rule D6).
+        """Raises Rejected if a node that this cluster does not know is running and uses the tier;
+        with `other`, only a node of that cluster counts.
 
-        By default, any other cluster counts. A roll call that nobody answered is not repeated.
+        Nodes are asked through an object in the store (a roll call, rule D6 of DESIGN.md).
+
+        A roll call that nobody answered is not repeated.
         """
         if not self._wait_s or other in self._found_stopped:
             return

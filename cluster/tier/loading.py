@@ -140,8 +140,10 @@ class Loader:
     async def for_check(
         self, repository_id: str, digests: Sequence[bytes], *, is_whole: bool, may_load: bool
     ) -> AsyncIterator[bool]:
-        """Pins packs while a merge or prune is verified, and yields whether all are on this disk
-        (see `ColdPacks`).
+        """Protects packs from eviction while the result of a consolidation or prune is verified,
+        and yields whether all of them are on this disk.
+
+        With `may_load`, it first downloads the missing ones. See `ColdPacks`.
 
         A whole repository stays leased afterwards, because the gate checks a prune again for the
         revision of its entry.
@@ -184,12 +186,19 @@ class Loader:
         return True
 
     async def await_space(self, size: int) -> None:
-        """Returns once `size` bytes fit, after evictions if needed. Raises Unavailable."""
+        """Waits until the disk has `size` bytes free, evicting files if needed.
+
+        Raises Unavailable.
+        """
         async with self._space_for(size):
             return
 
     async def reclaim_space(self, size: int) -> None:
-        """Waits briefly for evictions until `size` bytes fit. The caller checks the disk again."""
+        """Waits briefly for eviction to free `size` bytes of disk space, and returns even if it
+        does not.
+
+        The caller checks the disk again.
+        """
         with contextlib.suppress(Unavailable):
             tier = await self._disk.read(tier_of)
             if tier is not None and not self._evictor.problem:

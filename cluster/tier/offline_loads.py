@@ -53,8 +53,11 @@ class OfflineLoads:
         self._tier, self._archive = _Store(tier, "tier.url"), _Store(backup, "backup.url")
 
     def load(self, file: log_pb2.PackAddition, targets: Sequence[Path]) -> str:
-        """Writes the file to `targets` from the tier, or else from the archive. Returns the tier's
-        problem if both fail, and otherwise ""."""
+        """Downloads an evicted pack or LFS file to `targets` from the tier, or else from the backup
+        archive.
+
+        Returns the tier's problem if both fail, and otherwise "".
+        """
         blob = Blob.of_pack(file)
         why = self._tier.load(blob, targets)
         return why and self._archive.load(blob, targets) and why

@@ -80,7 +80,7 @@ class TierAndArchive:
         return Archive.open(section.url, section.key_file, timeout_s=_TIMEOUT_S)
 
     def claim(self, cluster_id: str) -> bytes:
-        """Writes a tier id into the empty store, and returns it."""
+        """Initializes an empty object store as this cluster's tier, and returns the new tier id."""
         section = self._tier_section
         try:
             return TierStore.open(section.url, section.key_file, create=True).claim(cluster_id)
@@ -131,7 +131,9 @@ class TierAndArchive:
         return True
 
     def check(self, tier_id: bytes, cluster_id: str) -> None:
-        """Verifies the tier's id and keys, and registers this cluster there."""
+        """Verifies the tier id in the object store, registers this cluster as one of its users, and
+        checks that the key file still has every encryption key in use.
+        """
         with redacting_errors():
             self._tier.check_id(tier_id)
             self._tier.register(cluster_id)
@@ -150,8 +152,8 @@ class TierAndArchive:
                 )
 
     def note_position(self, cluster_id: str, tier: Tier) -> None:
-        """Records in the tier how far the cluster has advanced, so that an outdated clone of the
-        cluster deletes nothing.
+        """Writes the cluster's progress counters to the tier, so that an outdated clone of the
+        cluster sees that it is behind and deletes nothing.
         """
         with redacting_errors():
             self._tier.note_position(cluster_id, position_of(tier))
@@ -164,7 +166,9 @@ class TierAndArchive:
             return self._tier.has_copy(Blob.of_pack(file), read=read)
 
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
-        """Uploads a file again from `paths`; returns whether the tier now has an intact copy."""
+        """Repairs the tier's copy of a pack or LFS file by uploading it again from `paths`; returns
+        whether the tier now has an intact copy.
+        """
         with redacting_errors():
             is_healed = self.tier.put(Blob.of_pack(file), [paths])
         if is_healed:
@@ -222,8 +226,9 @@ def _is_written_by(archive: Archive, cluster_id: str) -> bool:
 
 @contextlib.contextmanager
 def redacting_errors(section: str = "tier") -> Iterator[None]:
-    """Logs a store's error in the block, and raises one without URL or path, which any user may
-    see."""
+    """Logs an object store error from the `with` block, and re-raises it without the store's URL or
+    path, so that it is safe to show to any user.
+    """
     store = "the store" if section == "tier" else "the backup's store"
     try:
         yield

@@ -117,8 +117,10 @@ class TierTasks:
         self._role = tier and _Role(tier, status.cluster_id, own.term * (own.role == "leader"))
 
     def answer(self) -> bool:
-        """Answers each query object in the tier by writing that this node is running (rule D6),
-        even without a majority or an answer from the archive.
+        """Replies to the requests that `tier expire` writes into the tier's object store to find
+        out which nodes are running.
+
+        It needs neither a majority nor an answer from the archive (rule D6 of DESIGN.md).
         """
         if (cluster_id := self._answers_for) and time.monotonic() >= self._answer_due_at:
             with redacting_errors():
@@ -127,8 +129,11 @@ class TierTasks:
         return False
 
     def reach(self) -> bool:
-        """Checks the tier's id and registers the cluster (rule S4). Every node does, so that a
-        wrong URL or key shows early."""
+        """Verifies periodically that the object store has the expected tier id, and registers this
+        cluster as one of its users.
+
+        This is rule S4 of DESIGN.md. Every node does, so that a wrong URL or key shows early.
+        """
         if (role := self._role) and time.monotonic() >= self._id_due_at:
             try:
                 self._stores.check(role.tier.tier_id, role.cluster_id)

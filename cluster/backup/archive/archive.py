@@ -105,7 +105,7 @@ class Archive:
         self.create(f"{MARKS}/{name}", why.encode())
 
     def is_marked(self, name: str) -> bool:
-        """Returns whether an object is marked as unreliable; see `mark`."""
+        """Returns whether an object is marked as damaged, expired or purged; see `mark`."""
         return self.bucket.exists(f"{MARKS}/{name}")
 
     def marks(self) -> dict[str, int]:

@@ -46,7 +46,9 @@ class Hole(NamedTuple):
 
 
 def corrected_ms(rewinds: Iterable[Stamp], index: int, time_ms: int) -> int:
-    """Returns an entry's time, lowered to account for later entries that set log time back."""
+    """Returns the timestamp `time_ms` of the log entry at `index`, capped at the times to which an
+    admin later set log time back (`rewinds`).
+    """
     return min([time_ms, *(one.made_ms for one in rewinds if index <= one.log_index)])
 
 
@@ -114,7 +116,7 @@ class ArchivedLog:
         return base
 
     def segment_indexes(self, after: int = 0) -> list[int]:
-        """Returns the first indexes of the listed segments, in order."""
+        """Lists the archived log segments, and returns the first log index of each, in order."""
         return list(self._indexes(after))
 
     def _indexes(self, after: int) -> Iterator[int]:
@@ -178,7 +180,7 @@ class ArchivedLog:
         ]
 
     def gap(self, first_index: int, last_index: int) -> Hole:
-        """Returns the `Hole` for a range of entries that were never archived."""
+        """Builds the description (a `Hole`) of a range of log entries that were never archived."""
         span = f"{first_index} to {last_index}"
         return Hole(first_index, f"the entries {span} of {self.folder} were never archived")
 

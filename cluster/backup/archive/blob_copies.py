@@ -74,8 +74,8 @@ class Blob:
         return (f"{self.name}.{number}" for number in itertools.count())
 
     def current_copy(self, marks: Container[str]) -> str:
-        """Returns the name of this archived file's first copy that is not among `marks`, the
-        damaged, expired or purged copies; writers use that one.
+        """Returns the name of the archived copy of this file that writers should use: the first
+        that is not marked (in `marks`) as damaged, expired or purged.
         """
         return next(name for name in self.copy_names() if name not in marks)
 

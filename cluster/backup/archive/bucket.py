@@ -334,6 +334,7 @@ class Bucket:
         return None
 
     def exists(self, name: str) -> bool:
+        """Returns whether the store has an object of this name."""
         with self._doing(f"look for {name} in"), _unless_absent():
             self._attempts().run(lambda: self._head(name))
             return True

@@ -29,7 +29,7 @@ CREATE TABLE IF NOT EXISTS merges (digest BLOB PRIMARY KEY, parts BLOB NOT NULL)
 
 
 class Source(NamedTuple):
-    """The location of a pack in the backup archive: its own objects, or a log segment."""
+    """Where the backup archive stores a pack: as separate objects, or inline in a log segment."""
 
     pack: log_pb2.PackAddition
     timeline: int = 0
@@ -80,8 +80,10 @@ class Catalog:
         )
 
     def add_merge(self, digest: bytes, parts: Sequence[bytes]) -> None:
-        """Records which packs a merged pack was built from, if all are known and it is new, so that
-        no cycle can form.
+        """Records that the pack `digest` was merged from the packs `parts`, unless it is already
+        indexed or a part is not.
+
+        These conditions keep a cycle from forming.
         """
         if not self._knows(digest) and all(map(self._knows, parts)):
             self._connection.execute("INSERT INTO merges VALUES (?, ?)", (digest, b"".join(parts)))

@@ -56,7 +56,8 @@ class Chain:
             self._note(segment)
 
     def begin_after(self, index: int) -> None:
-        """Resumes writing after entry `index`, whose segment is unreadable, with a new hash chain.
+        """Makes archiving continue after the log entry `index` when that entry's segment is
+        unreadable; the next segment then refers to no predecessor's digest.
 
         A base must follow.
         """

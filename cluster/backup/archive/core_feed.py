@@ -38,6 +38,7 @@ _REQUEST_TTL_S = 5.0  # after its caller last repeated it
 
 
 def now_ms() -> int:
+    """Returns the wall-clock time in Unix ms."""
     return time.time_ns() // 1_000_000
 
 
@@ -194,8 +195,8 @@ class ArchiveFeed:
         return max(1, archived - 1)
 
     def archived_index(self, group: int) -> int:
-        """Returns the log index up to which removed packs may be deleted locally, because the
-        archiver will not read them.
+        """Returns the log index up to which the backup no longer needs local packs, so that packs
+        removed up to that entry may be deleted from disk.
         """
         progress = self._known.groups[group].progress
         gap_index = self._host.status(group).first_index - 1  # no segment can get these entries

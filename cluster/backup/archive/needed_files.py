@@ -17,13 +17,16 @@ from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 
 
 def lfs_addition(oid: bytes, size: int) -> log_pb2.PackAddition:
-    """Describes an LFS file as a pack without an index, as the archive stores it."""
+    """Builds a `PackAddition` for an LFS file, which the archive stores like a pack without an
+    index.
+    """
     return log_pb2.PackAddition(
         digest=lfs_name(oid), pack_bytes=size, encoding=log_pb2.PACK_ENCODING_FILE
     )
 
 
 def is_lfs(pack: log_pb2.PackAddition) -> bool:
+    """Returns whether this record describes an LFS file, and not a git pack."""
     return lfs_oid(pack.digest) is not None
 
 

@@ -98,6 +98,7 @@ class RebuiltState:
         return load_position(self.state)
 
     def close(self) -> None:
+        """Closes the rebuilt SQLite state, and the index of its packs' locations."""
         self.catalog.close()
         self.state.close()
 
@@ -120,8 +121,9 @@ def starts(log: ArchivedLog) -> list[Stamp]:
 
 
 def start_ms(log: ArchivedLog, start: Stamp) -> int:
-    """Returns the earliest log time that a replay from `start` can restore; 0 if the log has only
-    the founding entry."""
+    """Returns the earliest log time that can be restored by replaying the log from the snapshot
+    `start`; 0 if the log has only the entry that created the cluster.
+    """
     if start == EMPTY and (segment := log.segment(1)):
         return next(filter(None, (entry.time_ms for entry in segment.entries)), 0)
     return start.time_ms
@@ -143,8 +145,10 @@ def _first_ms(log: ArchivedLog) -> int:
 
 
 def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
-    """Raises NotFound for a moment before the archive's oldest. Otherwise a log that begins at its
-    first entry would give an empty state."""
+    """Raises NotFound if `moment` is earlier than the oldest time that the archive can restore.
+
+    Otherwise a log that begins at its first entry would give an empty state.
+    """
     oldest = oldest_moment(archive, timeline) if moment.time_ms != _NEVER else None
     if oldest and moment.time_ms < oldest[1]:
         when = time_text(oldest[1])
@@ -155,7 +159,7 @@ def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
 
 
 def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
-    """Returns the timeline that was in force at the moment.
+    """Returns the number of the archive's timeline that was current at the restore point `moment`.
 
     Raises NotFound for an empty archive.
     """
@@ -231,8 +235,8 @@ def _refuse_undated(log: ArchivedLog, moment: Moment) -> None:
 
 
 def receipt_times(rewinds: Sequence[Stamp], receipts: Iterable[Stamp], index: int) -> list[int]:
-    """Returns the times at which the log is known to have ended at `index`, ignoring those from a
-    clock that was ahead.
+    """Returns the times of the receipts which show that `index` was then the log's last entry,
+    ignoring those written while a clock was ahead.
     """
     latest_ms = corrected_ms(rewinds, index + 1, _latest_ms())
     return [one.made_ms for one in receipts if one.log_index == index and one.made_ms <= latest_ms]
@@ -336,7 +340,8 @@ def _apply(rebuilt: RebuiltState, entries: Sequence[Entry]) -> None:
 
 
 def apply_members(rebuilt: RebuiltState, is_reached: Callable[[], bool]) -> None:
-    """Applies the next log entry's transactions one by one, until `is_reached` returns True.
+    """Applies the transactions of the next log entry, a shared entry, one at a time until
+    `is_reached` returns True, to restore a revision in the middle of that entry.
 
     The state then belongs to no index of the log, so it serves only to read a repository.
     """

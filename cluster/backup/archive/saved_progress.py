@@ -1,4 +1,5 @@
-"""`backup-progress.json`: how far each group was archived when this node last knew it.
+"""Saves in `backup-progress.json` how far each group's log was backed up, so that a node still
+knows it after a restart.
 
 A core learns the progress from an archiver, which reads it from the store. If all nodes restart
 during an outage, only this file shows that the journal has dropped entries that the archive lacks.

@@ -37,7 +37,10 @@ _FIND_KEY = (
 
 
 def read_keys(path: Path) -> list[bytes]:
-    """Returns the keys in a file, one on each line, in hex or base64. Raises ConfigError."""
+    """Reads the archive's encryption keys from a file that has one per line, in hex or base64.
+
+    Raises ConfigError.
+    """
     try:
         if path.stat().st_mode & 0o007 and sys.platform != "win32":  # it has no modes
             raise ConfigError(f"all users may read the key {path}", next_step=f"chmod 600 {path}")
@@ -78,7 +81,9 @@ class Sealer:
         return next(iter(self._ciphers), b"").hex()
 
     def has_keys_of(self, other: Sealer) -> bool:
-        """Returns whether this sealer can read every object that `other` can read."""
+        """Returns whether this sealer's encryption keys let it read every object that `other` can
+        read.
+        """
         own, others = self._ciphers.keys(), other._ciphers.keys()
         return own >= others and bool(own) == bool(others)
 

@@ -43,8 +43,8 @@ class Position(NamedTuple):
     stored_files: int
 
     def name(self, cluster_id: str) -> str:
-        """Returns the name of the object in the tier that records how far this cluster has
-        advanced.
+        """Returns the name of the object that records these progress counters of a cluster in the
+        tier.
 
         These names sort as the positions do.
         """
@@ -55,7 +55,9 @@ START = Position(0, 0)
 
 
 def copy_of(cluster_id: str) -> str:
-    """Returns the name under which the tier knows a second cluster with this id."""
+    """Returns the name `<id>-copy`, under which a clone of a cluster, with the same id, is
+    registered in the tier.
+    """
     return f"{cluster_id}-copy"
 
 
@@ -66,7 +68,7 @@ class TierStore(Archive):
     """
 
     def claim(self, cluster_id: str) -> bytes:
-        """Creates a tier id in an empty store, and returns it.
+        """Initializes an empty object store as this cluster's tier, and returns the new tier id.
 
         Raises ArchiveUnusable if the store has anything but an earlier claim of this cluster.
         """
@@ -131,14 +133,18 @@ class TierStore(Archive):
         return {one.name.rpartition("/")[2] for one in self.bucket.listing(CLUSTERS)}
 
     def note_position(self, cluster_id: str, position: Position) -> None:
-        """Records in the tier how far a cluster has advanced, so that an outdated clone of the
-        cluster deletes nothing (rule D5).
+        """Writes a cluster's progress counters to the tier, so that an outdated clone of the
+        cluster sees that it is behind and deletes nothing.
+
+        This is rule D5 of cluster/tier/DESIGN.md.
         """
         if not self.bucket.exists(name := position.name(cluster_id)):
             self.create(name)
 
     def positions(self, cluster_id: str, after: Position = START) -> list[Position]:
-        """Returns the progress that a cluster has recorded in the tier, the newest last."""
+        """Lists the progress records that a cluster has written to the tier, oldest first; they
+        reveal whether a clone of the cluster is outdated.
+        """
         listed = self.bucket.listing(f"{POSITIONS}/{cluster_id}", after=after.name(cluster_id))
         found = (_POSITION.fullmatch(one.name.rpartition("/")[2]) for one in listed)
         return sorted(Position(int(one[1]), int(one[2])) for one in found if one)
@@ -151,8 +157,10 @@ class TierStore(Archive):
         return not lacking and (not read or is_intact(self, blob, copy))
 
     def put(self, blob: Blob, places: Sequence[Sequence[Path]]) -> bool:
-        """Uploads a pack or LFS file from one of the local `places` unless the tier has a usable
-        copy, and verifies it by reading it back (rule S2).
+        """Uploads a pack or LFS file from one of the local paths in `places`, unless the tier
+        already has a usable copy, and verifies it by reading it back.
+
+        This is rule S2 of cluster/tier/DESIGN.md.
 
         Returns False if the tier has no sound copy and no place has the right bytes.
         """

@@ -17,6 +17,7 @@ def timeline_name(number: int) -> str:
 
 
 def read_timeline(archive: Archive, number: int) -> archive_pb2.Timeline | None:
+    """Reads the record of timeline `number` from the archive; None if it does not exist."""
     return archive.record(timeline_name(number), archive_pb2.Timeline)
 
 
@@ -40,7 +41,9 @@ def timeline_numbers(archive: Archive) -> list[int]:
 
 
 def groups_of(archive: Archive, number: int) -> list[int]:
-    """Returns the groups of a timeline, by its record and by its logs."""
+    """Returns the numbers of the Raft groups that a timeline's record names, or that have an
+    archived log in that timeline.
+    """
     groups = {int(name) for name in archive.bucket.folders(f"log/{number}") if name.isdecimal()}
     try:
         record = read_timeline(archive, number)

@@ -1,4 +1,7 @@
-"""Fetches the packs and LFS files of a rebuilt state. A merged pack comes back as its parts."""
+"""Downloads from the backup archive the packs and LFS files that a restored state refers to.
+
+A merged pack comes back as its parts.
+"""
 
 from __future__ import annotations
 
@@ -80,8 +83,11 @@ def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, ...]:
 
 
 def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> Iterator[FetchResult]:
-    """Writes the packs into `folder`, checked and without a sync. It keeps the sound files of an
-    earlier run, and reads each segment once."""
+    """Downloads packs from the backup archive into `folder` and verifies them, without fsync;
+    yields the outcome for each.
+
+    It keeps the sound files of an earlier run, and reads each segment once.
+    """
     batches: dict[object, list[Source]] = {}
     for source in sources:
         key = (source.timeline, source.segment) if source.segment else source.pack.digest

@@ -96,7 +96,11 @@ class OwnNode:
             answer = _call(self._stub.Load, request)
 
     def propose(self, group: int, command: log_pb2.Command) -> log_pb2.Result:
-        """Proposes an idempotent command. Raises CoreUnavailable unless it was applied."""
+        """Proposes an idempotent command to a group's Raft log through the core, and returns its
+        result.
+
+        Raises CoreUnavailable unless it was applied.
+        """
         command.version, command.request_id = COMMAND_VERSION, secrets.token_bytes(16)
         command.first_seen_ms, command.actor = time.time_ns() // 1_000_000, "archiver"
         request = core_pb2.ProposeRequest(
@@ -163,7 +167,10 @@ class OwnNode:
 
     @contextlib.contextmanager
     def scratch(self, group: int) -> Iterator[Path]:
-        """Yields an empty private folder, for one thread of the group at a time.
+        """Creates an empty temporary folder for backing up one group, and deletes it after the
+        `with` block.
+
+        Only one thread per group may use it at a time.
 
         The sweep waits while it exists, so make it before copying the state.
         """

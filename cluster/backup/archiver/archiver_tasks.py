@@ -94,7 +94,7 @@ class Archiver:
             self.threads.wake()
 
     def archive(self) -> Archive:
-        """Opens the archive at the first call that succeeds."""
+        """Returns the backup archive, and opens it on first use."""
         return self._own_timeline().archive
 
     def leads_directory(self) -> bool:

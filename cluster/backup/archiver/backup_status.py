@@ -1,5 +1,7 @@
-"""The status of the backup, from what the cores report. Pure; the edge uses it, so it must not
-import the object store."""
+"""Computes the backup's status from the reports of the nodes' core processes.
+
+Pure; the edge uses it, so it must not import the object store.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def backup_reports(status: core_pb2.CoreStatus) -> _Reports:
 
 
 def describe_silent_archiver(node: str, silent_ms: int) -> tuple[str, str]:
-    """Returns the problem and the next step for a silent archiver, which serves backup and tier."""
+    """Returns the problem text and the suggested fix for a node whose archiver process has not
+    reported for `silent_ms`.
+    """
     what = f"the archiver of {node} has been silent for {silent_ms // 1000} s"
     step = f"check the log of {node}; it restarts a hung archiver after about a minute"
     return what, step
@@ -39,7 +43,10 @@ def describe_silent_archiver(node: str, silent_ms: int) -> tuple[str, str]:
 def backup_status(
     status: core_pb2.CoreStatus, config: BackupSection, *, for_admin: bool = False
 ) -> backup_pb2.BackupStatus:
-    """Builds the backup's status. Only an admin learns where the archive is."""
+    """Combines the nodes' reports into the API's backup status: progress, lag and problems.
+
+    Only an admin learns where the archive is.
+    """
     reports = backup_reports(status)
     answer = backup_pb2.BackupStatus(
         enabled=bool(reports or config.url), written_bytes=status.backup.written_bytes

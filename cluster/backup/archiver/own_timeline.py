@@ -39,8 +39,12 @@ class OwnTimeline:
         self._lock = threading.Lock()
 
     def find_or_create(self) -> archive_pb2.Timeline:
-        """Finds or creates this cluster's timeline record. Raises ArchiveUnusable for a foreign
-        archive or a missing key, without writing, and for a store without conditional writes."""
+        """Returns the record of this cluster's timeline in the backup archive, and creates it if it
+        is missing.
+
+        Raises ArchiveUnusable for a foreign archive or a missing key, without writing, and for a
+        store without conditional writes.
+        """
         with self._lock:
             self.archive.refuse_tier()
             wanted, former_id = (self._owned, "") if self._owned else self._of_state()

@@ -48,13 +48,13 @@ class RepeatedTasks:
         self._alarms: list[threading.Event] = []
 
     def spawn(self, name: str, step: Step) -> None:
-        """Calls `step` on a thread of its own: at once, and after each `wake`."""
+        """Starts a background thread that calls `step` immediately, and again after each `wake`."""
         self._alarms.append(alarm := threading.Event())
         arguments = (name, step, alarm)
         threading.Thread(target=self._repeat, args=arguments, name=name, daemon=True).start()
 
     def wake(self) -> None:
-        """Makes every thread run its step now."""
+        """Wakes all background tasks, so that each runs again now."""
         for alarm in self._alarms:
             alarm.set()
 

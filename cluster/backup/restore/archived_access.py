@@ -45,7 +45,9 @@ def grants_in(directory: Connection, scopes: Sequence[str]) -> list[GrantRow]:
 
 
 def place_in(directory: Connection, key: str, path: str) -> Place:
-    """Returns who has which role on a repository at a path."""
+    """Returns the effective role of each user and group on the repository with the id `key`, if it
+    were at `path`.
+    """
     scopes = [key, *folders_above(path)]
     return place_of(directory, scopes, grants_in(directory, scopes))
 

@@ -32,8 +32,10 @@ _CLOCK_SKEW_MS = 60_000  # the groups may have different leaders
 
 
 def late_arrivals(storage: Connection, directory_end_ms: int) -> dict[str, str]:
-    """Returns the repositories that were created, forked or undeleted near or after the end of the
-    directory group's restored log, oldest first, each with the kind of that transaction.
+    """Returns the repositories whose grants a restore may lack, because they were created, forked
+    or undeleted near or after the end of the directory's restored log.
+
+    They are ordered oldest first, each with the kind of that transaction.
     """
     rows = storage.execute(
         "SELECT repository_id, kind FROM transactions AS t JOIN repositories USING (repository_id)"

@@ -35,7 +35,8 @@ from quorepo.storage.failpoints import failpoint
 
 
 class Installable(Protocol):
-    """The interface of a group's open scratch state that can be installed in a data directory.
+    """A group's state in a temporary SQLite file, which a restore or takeover can install in a
+    node's data directory.
 
     `RebuiltState` is one implementation.
     """
@@ -47,7 +48,8 @@ class Installable(Protocol):
     def position(self) -> Position:
         """The last log entry that the scratch state has applied."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Closes the connection to the temporary state file."""
 
 
 def install_packs(
@@ -110,7 +112,9 @@ def _install_lfs_files(
 
 
 def install_state(data_dir: Path, rebuilt: Installable) -> None:
-    """Closes `rebuilt`, installs it as the group's state, and restarts the log at its index."""
+    """Closes the temporary state file `rebuilt`, makes it the group's active state in `data_dir`,
+    and restarts the Raft log at its applied index.
+    """
     position, layout = rebuilt.position, GroupLayout(data_dir, rebuilt.position.group)
     rebuilt.close()
     layout.create()

@@ -43,8 +43,8 @@ class LaterMoves:
                         move.revoked.add(subject)
 
     def last_scope(self, scope: str) -> str:
-        """Returns where a restored folder's repositories have finally moved, and so whose callback
-        applies to them.
+        """Returns the folder to which the repositories of `scope` were last moved after the restore
+        point; that folder's callback applies to them.
         """
         return _followed(scope, self._emptied)[-1]
 
@@ -77,7 +77,9 @@ class LaterMoves:
         return bool(self._begun and later) and moved(then) == moved(later)
 
     def unmoved_webhook(self, then: bytes, later: bytes) -> bytes:
-        """Returns a webhook's later record, with the folders that it had at the restore point."""
+        """Returns a webhook's latest serialized record (`later`), but with the folders that its
+        record at the restore point (`then`) covers.
+        """
         if not self._begun:
             return later
         stored = StoredWebhook.FromString(later)

@@ -108,8 +108,10 @@ class OwnTier:
         folder: Path,
         advance: Callable[[int, int], None],
     ) -> set[bytes]:
-        """Uploads each cold file that the tier or the new cluster's `archive` lacks (rule S3),
-        using `folder` as scratch space.
+        """Copies the restored cluster's cold files from the backup being restored to wherever they
+        are missing: the tier, or the new cluster's own backup (`archive`).
+
+        This is rule S3 of cluster/tier/DESIGN.md. `folder` is scratch space.
 
         Returns the files that neither the source nor the tier can give.
         """

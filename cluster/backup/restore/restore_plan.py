@@ -123,7 +123,9 @@ class RestorePlan:
         self._plan_sources()
 
     def fetch_from_archive(self, names: Collection[bytes]) -> None:
-        """Plans to fetch these files from the archive, instead of relying on the tier."""
+        """Adds these packs and LFS files to those that the restore downloads from the backup
+        archive, instead of leaving them in the tier.
+        """
         for stored in self.stored.values():
             for name in names:
                 stored.pop(name, None)
@@ -163,8 +165,8 @@ class RestorePlan:
 
     @property
     def known_until_ms(self) -> int | None:
-        """Returns the time after which pushes may be missing; None if the logs reach the restore
-        point.
+        """Returns the time after which the restore may lack pushes because the archived log ends;
+        None if the log reaches the requested restore point.
 
         The directory does not count: it holds no pushes, and its log may have been idle for long.
         """

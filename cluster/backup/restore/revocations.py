@@ -56,7 +56,8 @@ _Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state
 
 
 class Narrowing(NamedTuple):
-    """Functions that apply later revocations to restored issuer and callback records.
+    """Functions that restrict a restored token issuer or callback, so that permissions revoked
+    after the restore point stay revoked.
 
     The caller supplies them, because only the edge's code can parse these records. Each function
     takes the restored record and the later record, and returns the record to keep. An empty record

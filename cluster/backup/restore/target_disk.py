@@ -48,7 +48,9 @@ _DATA_KINDS = ("reserve_path", "create_repository", "transaction", "shared_entry
 
 @dataclasses.dataclass(slots=True)
 class Attempt:
-    """The saved choices of a restore, which a rerun with the same arguments keeps."""
+    """The record of a restore in progress, such as its restore point and new timeline number, saved
+    so that a rerun with the same arguments resumes it.
+    """
 
     asked: str
     at_ms: int

@@ -14,8 +14,11 @@ from quorepo.internal.v1 import log_pb2
 
 
 def unread_changes(log: ArchivedLog, after: int) -> Iterator[str]:
-    """Describes the directory's entries after an index that may have revoked a right. Of equal
-    entries it gives the last. Apply may have refused some of them."""
+    """Yields a description of each archived directory entry after the index `after` that may have
+    revoked access, for a restore that cannot apply those entries.
+
+    Of equal entries it gives the last. Apply may have refused some of them.
+    """
     times: dict[str, int] = {}
     try:
         for segment in log.walk(after):

@@ -346,7 +346,9 @@ def _refs(plan: RestorePlan) -> dict[str, dict[str, str]]:
 
 
 def absent_packs(plan: RestorePlan, folder: Path) -> dict[bytes, str]:
-    """Tries to download the packs that the archive does not list; returns the errors by digest."""
+    """Finds the needed packs that a restore could not get, by trying to download those missing from
+    the archive's listing; returns their errors by digest.
+    """
     lost = {}
     for group in plan.draft.storage:
         log = plan.groups[group].log

@@ -24,7 +24,9 @@ from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant
 
 
 class Move(NamedTuple):
-    """A rename or an undeletion that the restore undoes."""
+    """A repository's rename or undeletion that happened after the restore point, and that the
+    restore therefore undoes.
+    """
 
     repository_id: str
     path: str  # in the restored state
@@ -42,7 +44,9 @@ class Restriction(NamedTuple):
 
 
 def keep_access_restricted(draft: Draft, moves: Sequence[Move]) -> list[Restriction]:
-    """Adds grants so that undoing a move raises nobody's role, except for the admins of `/`."""
+    """Adds grants so that no user gains a higher role when a restore moves repositories back to
+    their earlier paths, except the admins of `/`.
+    """
     directory, added = draft.directory, {}
     admins = set(admins_on(directory, ("/",)))
     for key, path, last_path, last in moves:
@@ -78,8 +82,8 @@ def _as_if_named(directory: Connection, key: str, path: str) -> Iterator[None]:
 
 
 def lost_rules(own: Connection, later: Connection, moves: Sequence[Move]) -> Iterator[str]:
-    """Describes the rules and callbacks that the restore loses: those set later, or inherited
-    through a later move.
+    """Yields a description of each rule and callback that a restore loses, because it was set, or
+    inherited through a move, after the restore point.
     """
     query = f"SELECT DISTINCT scope FROM policies WHERE kind IN ('{RULE}', '{CALLBACK}')"  # noqa: S608
     scopes = [scope for (scope,) in later.execute(query)]

@@ -85,7 +85,9 @@ def check_archive(log: ArchivedLog, failing: FailingEntry) -> None:
 def applied_in_archive(
     failing: FailingEntry, finding: str = "shows that a node has applied it"
 ) -> Rejected:
-    """Returns the refusal to drop an entry that the archive has, or may have."""
+    """Builds the error that forbids a recovery to discard a log entry that fails to apply, because
+    the backup has, or may have, that entry.
+    """
     return Rejected(
         f"{failing}; the archive {finding}, so it may have been acknowledged",
         next_step="use the quorepo that wrote the archive, or a newer one",

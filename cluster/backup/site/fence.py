@@ -103,7 +103,11 @@ class Fence:
         return None
 
     async def admit(self, timeout_s: float) -> Unavailable | None:
-        """Returns why no write may begin, or None. After a start, awaits the archive's answer."""
+        """Returns the error for a new write if another cluster has or may have taken over; None if
+        the write may begin.
+
+        After a start, awaits the archive's answer.
+        """
         deadline = self._clock() + timeout_s
         while self._is_starting():
             if self._clock() >= deadline:

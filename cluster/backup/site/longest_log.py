@@ -61,6 +61,7 @@ class ScratchState:
         return load_position(self.state)
 
     def close(self) -> None:
+        """Closes the connection to the temporary state database."""
         self.state.close()
 
 
@@ -88,6 +89,7 @@ class LongestLog(ScratchState):
             self._catalog.add(Source(pack))
 
     def close(self) -> None:
+        """Closes the temporary state, and everything that was opened to build it."""
         self._stack.close()
         super().close()
 

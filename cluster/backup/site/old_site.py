@@ -94,7 +94,9 @@ class OldSite:
         return dict(sorted((group.group, group.commit_index) for group in groups))
 
     def hand_over(self, logs: Mapping[int, ArchivedLog], say: Callable[[str], None]) -> None:
-        """Waits until every member refuses writes, and the archive has all that they committed."""
+        """Waits, in a planned takeover, until every member of the old cluster refuses writes, and
+        the archive has every entry that they committed.
+        """
         deadline, said = time.monotonic() + _HANDOVER_S, ""
         while waits_for := self._waits_for(logs):
             if time.monotonic() > deadline:

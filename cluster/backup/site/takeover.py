@@ -259,7 +259,8 @@ class Takeover:
             raise
 
     def complete(self, committed: Committed, *, must_be_whole: bool = False) -> Report:
-        """Prepares and installs the new cluster's states.
+        """Finishes a takeover: builds the new cluster's states from this node's log and the
+        archive, and installs them in the data directory.
 
         With `must_be_whole`, raises Rejected rather than lose an entry or a pack.
         """

@@ -1,1 +1,4 @@
-"""The queries that only readers use. Those that apply uses too are in machine/lookups."""
+"""The SQL queries on a group's state that only readers use, never the state machine.
+
+Those that apply uses too are in machine/lookups.
+"""

@@ -24,7 +24,7 @@ class StoredResult(NamedTuple):
 
     @property
     def repository_id(self) -> str:
-        """The repository that the command changed or renamed."""
+        """The id of the repository that the earlier request changed or renamed."""
         return self.scope or self.result.path.repository_id
 
 
@@ -65,7 +65,9 @@ def sign_outs(connection: Connection, session: str) -> list[str]:
 def granted_since(
     connection: Connection, subjects: tuple[str, ...], repository_id: str, log_index: int
 ) -> list[str]:
-    """Returns the subjects that got a grant on the repository after a log entry."""
+    """Returns those of the users and groups `subjects` that were granted a role on the repository
+    after `log_index`.
+    """
     rows = connection.execute(
         "SELECT log_index, subject FROM access_history WHERE scope = ? AND log_index > ?"
         " AND action = 'grant' AND subject IN (SELECT value FROM json_each(?))",

@@ -25,7 +25,9 @@ def folder_grants(directory: Connection, folder: str) -> list[GrantRow]:
 def repository_policies(
     directory: Connection, kind: str, folder: str
 ) -> list[tuple[str, PolicyRow]]:
-    """Returns (path, policy) for the policies of a kind on the repositories in a folder."""
+    """Returns (path, policy) for the policies of one kind, such as rules or mirrors, that are set
+    on individual repositories in a folder.
+    """
     rows = directory.execute(
         "SELECT DISTINCT scope FROM paths CROSS JOIN policies ON kind = ? AND scope = repository_id"
         " WHERE path >= ? AND path < ?",

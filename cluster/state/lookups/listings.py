@@ -33,8 +33,8 @@ _TOMBSTONES = (
 
 
 class Selection(NamedTuple):
-    """A filter for repository listings: it selects a path in the `wanted` ranges if it also lies in
-    `ranges`, or if its repository is listed by id or has a grant to one of `subjects`.
+    """Selects the repositories that a listing shows: those in the requested path ranges (`wanted`)
+    that are also in `ranges`, in `repository_ids`, or granted to `subjects`.
     """
 
     wanted: list[Range]
@@ -158,7 +158,8 @@ def living(connection: Connection, paths: list[PathRow]) -> list[tuple[PathRow, 
 def with_counts(
     connection: Connection, paths: list[PathRow], hidden: Sequence[Range]
 ) -> tuple[list[tuple[str, RepositoryRow, int, int]], str]:
-    """Returns path, row and the numbers of visible refs and of packs for living repositories.
+    """Returns (path, row, number of visible refs, number of packs) for each of `paths` that names a
+    live repository.
 
     If it stops early because they have too many refs, it also returns the last path.
     """

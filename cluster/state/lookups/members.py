@@ -75,7 +75,9 @@ class JoinTokenRow(NamedTuple):
 
 
 class DesiredMembers(NamedTuple):
-    """The membership that was asked for, which each group's leader has to bring about."""
+    """The target membership that operators have requested, toward which each group's leader changes
+    its Raft configuration.
+    """
 
     running: ChangeRow | None
     draining: frozenset[str]  # names of nodes

@@ -105,8 +105,8 @@ def mirrors_below(
 
 
 def any_sealed(connection: Connection) -> list[int]:
-    """Returns one row if any mirror restricts its repositories to admins and the clients that the
-    forge admits (`is_sealed`).
+    """Returns a non-empty list if any mirror is sealed: only admins, and clients that the upstream
+    forge authorizes, may access its repositories.
     """
     # The index has no sums, so the first mirrors are also read from the table.
     check_page(connection, "policies", "kind, scope", (MIRROR,), _FEW_MIRRORS)
@@ -120,7 +120,9 @@ def any_sealed(connection: Connection) -> list[int]:
 
 
 def other_settings(connection: Connection, repository_id: str, name: str) -> list[str]:
-    """Returns the kinds of grants and policies on a repository, except the named mirror."""
+    """Returns which kinds of settings a repository has, such as grants, rules or webhooks, apart
+    from its mirror `name`.
+    """
     check_rows(connection, "grants_by_scope", repository_id)
     for kind in (RULE, CALLBACK, PAST, MIRROR, WEBHOOK):
         check_rows(connection, "policies", kind, repository_id)

@@ -110,8 +110,8 @@ def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | N
 
 
 def path_taken_until(connection: Connection, repository_id: str, path: str, time_ms: int) -> int:
-    """Returns the log time at which another repository last left `path`, if this repository moved
-    there after `time_ms`.
+    """Returns until which log time `path` belonged to another repository, if the repository
+    `repository_id` moved to that path only after `time_ms`.
 
     Returns 0 if no other has left the path since then. Reads the directory's state.
     """

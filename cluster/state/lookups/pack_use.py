@@ -39,7 +39,8 @@ def shared_packs(connection: sqlite3.Connection, repository_id: str) -> set[byte
 
 
 def forks_with_leftovers(connection: sqlite3.Connection, repository_id: str) -> list[str]:
-    """Returns the forks that have several inherited packs which no other live repository shares.
+    """Returns the related forks that still hold several inherited packs which no other live
+    repository uses any more.
 
     It examines the repository's forks and those of its source, or a random sample if they are many.
     """

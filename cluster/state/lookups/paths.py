@@ -87,8 +87,8 @@ def counter_at_rename(connection: Connection, repository_id: str) -> int:
 
 
 def path_at(connection: Connection, repository_id: str, index: int) -> str:
-    """Returns the path that a repository had before a later rename, when the storage group's log
-    was at `index`.
+    """Returns the path that a since renamed repository had when the storage group's log was at
+    `index`.
 
     The result is empty if the repository was not renamed since.
     """
@@ -99,8 +99,8 @@ def path_at(connection: Connection, repository_id: str, index: int) -> str:
 
 
 def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
-    """Returns the record that a repository's path was freed after its deletion at revision
-    `counter` or later; None if there is none.
+    """Returns the history record showing that a deleted repository's path was freed, for a deletion
+    at revision `counter` or later; None if there is none.
     """
     wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"
     return next(iter(_changes(connection, wanted, (repository_id, counter), 1)), None)

@@ -29,7 +29,7 @@ def all_grants_on(directory: Connection, scopes: Collection[str], limit: int) ->
 
 
 def exclusions_on(directory: Connection, scopes: Collection[str]) -> list[GrantRow]:
-    """Returns the grants of `none` on exactly these scopes."""
+    """Returns the grants of the role `none`, which deny access, on exactly these scopes."""
     # The index of exclusions has no sums, so it serves only where it saves much.
     grants = all_grants_on(directory, scopes, _FEW_GRANTS)
     if len(grants) < _FEW_GRANTS:
@@ -77,8 +77,8 @@ def last_grants(directory: Connection, repository_id: str, undeleted_by: int) ->
 
 
 def last_undeletion(directory: Connection, repository_id: str) -> list[int]:
-    """Returns the revision counter of the deletion that the last undelete attempt tried to undo, if
-    there was one.
+    """Returns a one-element list with the revision counter of the deletion that the repository's
+    latest undelete tried to undo; empty if no undelete was attempted.
     """
     check_rows(directory, "buried", repository_id)
     query = "SELECT tombstone FROM buried WHERE repository_id = ?"

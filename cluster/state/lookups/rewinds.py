@@ -74,8 +74,8 @@ def issued_between(connection: Connection, after_ms: int, until_ms: int) -> list
 
 
 def predates_rewind(connection: Connection, seen_ms: int, now_ms: int) -> bool:
-    """Returns whether a request first seen at `seen_ms` may have lost its stored result when log
-    time jumped ahead.
+    """Returns whether a retry cannot be recognized safely, because the result of a request first
+    seen at `seen_ms` may have expired early while a wrong clock had moved log time ahead.
     """
     last = last_rewind(connection)
     lead_ms_max = CLOCKS_AGREE_MS if seen_ms < last.forgotten_ms else FIRST_SEEN_AHEAD_MS_MAX

@@ -1,4 +1,7 @@
-"""Queries of one repository's history, from the present backwards. They only read.
+"""Queries that walk a repository's ref history backwards from the present, to reconstruct its
+earlier revisions.
+
+They only read.
 
 Their cost grows with the distance from the present, not with the repository's age.
 """
@@ -68,7 +71,7 @@ def former_values(
 def tips_since_prune(
     connection: Connection, repository_id: str, oids: Sequence[bytes]
 ) -> set[bytes]:
-    """Returns the `oids` that were a ref's old value in a change after the last prune.
+    """Returns those of `oids` that a ref has moved away from since the repository's last prune.
 
     No prune can have dropped an object that they reach.
     """

@@ -69,8 +69,10 @@ def counted_bytes(*packs: PackRow | PackAddition) -> int:
 
 
 def merged_thin_bytes(new_bytes: int, replaced: Collection[PackRow]) -> int:
-    """Returns how many bytes of a merged pack count toward quotas (`thin_bytes`): its size without
-    the trailer, but no more than the replaced packs counted.
+    """Returns the size of a merged pack for quotas (`thin_bytes`): `new_bytes`, but at most the
+    total that was charged for the packs it replaces.
+
+    `new_bytes` is its size without the trailer.
 
     It may keep a copy of their appended bases, which must not start to count.
     """

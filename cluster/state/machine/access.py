@@ -116,8 +116,8 @@ def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
 
 
 def note_release(context: Context, command: log_pb2.ReleasePath) -> None:
-    """Records a deleted repository's path in the history of access changes, because an undelete may
-    give it another.
+    """Records in the access history which path a repository had when it was deleted, because an
+    undelete may restore it at a different path.
     """
     if has_format(context.connection, ACCESS_FORMAT):
         _done(context, "release", "", command.repository_id, FORMER_PATH_PREFIX + command.path)

@@ -45,7 +45,11 @@ def record_token(context: Context, token_id: bytes) -> None:
 
 
 def token_at(connection: Connection, log_index: int, request_id: bytes = b"") -> str:
-    """Returns the id of a request's token in hex, or "". Only a shared entry needs `request_id`."""
+    """Returns the hex id of the access token that made the change at `log_index`; "" if none is
+    recorded.
+
+    Only a shared entry needs `request_id`.
+    """
     if not has_format(connection, RECOVERY_FORMAT):
         return ""
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND ? IN (name, '')"
@@ -59,7 +63,9 @@ def trim_labels(context: Context, _before_ms: int, rows_max: int) -> int:
 
 
 def trim_tokens(context: Context, _before_ms: int, rows_max: int) -> int:
-    """Deletes the token ids of entries trimmed from the history, and returns their number."""
+    """Deletes the records of which access token made a change, for changes already trimmed from the
+    history, and returns how many it deleted.
+    """
     return _cut(context, ACTOR_TOKEN, rows_max)
 
 

@@ -110,7 +110,9 @@ class Position:
 
 
 def load_position(connection: sqlite3.Connection) -> Position:
-    """Returns the position that the database holds."""
+    """Reads the state's last applied index and term, with the log time and Raft configuration
+    there.
+    """
     row = connection.execute(
         "SELECT group_id, applied_index, applied_term, log_time_ms, configuration,"
         " configuration_index FROM position"

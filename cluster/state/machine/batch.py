@@ -61,7 +61,7 @@ class Batch:
         self._deferring = on
 
     def flush(self) -> None:
-        """Writes all buffered rows."""
+        """Writes the buffered inserts and updates to SQLite."""
         for table, rows in self._rows.items():
             if rows:
                 self._connection.executemany(_INSERTS[table], rows)
@@ -89,7 +89,11 @@ class Batch:
         return self._repositories.get(repository_id)
 
     def update(self, repository: Repository, values: _Row) -> None:
-        """Writes or buffers a repository's row. `values` are those of UPDATE_REPOSITORY."""
+        """Updates a repository's row in SQLite, or buffers the update until the batch of log
+        entries ends.
+
+        `values` are the parameters of the statement UPDATE_REPOSITORY.
+        """
         if self._deferring:
             self._repositories[repository.repository_id] = repository
             self._changed[repository.repository_id] = values
@@ -119,7 +123,9 @@ class Batch:
             self._oldest_ms = age_ms
 
     def delete_old_results(self, before_ms: int, count_max: int) -> None:
-        """Deletes up to `count_max` stored results from before `before_ms`, oldest first."""
+        """Deletes up to `count_max` of the request results that were stored for retries before
+        `before_ms`, oldest first.
+        """
         if self._oldest_ms is None or self._oldest_ms >= before_ms:
             return
         self.flush()

@@ -15,7 +15,9 @@ _WILDCARD = re.compile(rb"[*?\[]")
 
 
 def name_ranges(globs: Iterable[str]) -> Iterator[tuple[bytes, bytes]]:
-    """Yields disjoint ranges (start, end) of the names that begin with a glob's literal prefix."""
+    """Yields disjoint (start, end) ranges that contain every ref name that `globs` can match, based
+    on each glob's text before its first wildcard.
+    """
     covered = None
     for start in sorted(_WILDCARD.split(glob.encode())[0] for glob in globs):
         if covered is None or not start.startswith(covered):
@@ -27,8 +29,11 @@ def name_ranges(globs: Iterable[str]) -> Iterator[tuple[bytes, bytes]]:
 def matching(
     connection: sqlite3.Connection, source_id: str, only: log_pb2.SomeRefs
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields (name, id) once for each ref that `only` selects. Reads only the `name_ranges`, and
-    checks them all before the first ref."""
+    """Yields (name, object id) for each ref of the repository `source_id` that a partial fork
+    copies, as selected by the globs in `only`.
+
+    Reads only the `name_ranges`, and checks them all before the first ref.
+    """
     globs = [glob.encode() for glob in only.globs]
     hidden = tuple(prefix + b"/" for prefix in only.hidden)
     matches = re.compile("|".join(fnmatch.translate(g.decode("latin-1")) for g in globs)).match

@@ -153,8 +153,8 @@ def command_scope(command: log_pb2.Command) -> str:
 
 
 def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
-    """Returns whether a stored result belongs to a different request by a different user, with the
-    same request id.
+    """Returns whether a request id collides: the result stored under it (`kept`) came from a
+    different request by a different user.
     """
     stored = kept.asker.request_digest[:EXACT_DIGEST_BYTES]
     return stored not in (b"", request_digest[:EXACT_DIGEST_BYTES]) and kept.asker.actor != actor

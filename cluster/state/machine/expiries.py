@@ -50,8 +50,11 @@ def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> lo
 
 
 def set_living(context: Context, repository_id: str, *, is_living: bool) -> None:
-    """Records whether the repository is live, and drops its expiry if that has passed. Otherwise an
-    undeleted repository would be deleted again at once."""
+    """Updates a repository's expiry record when it is deleted or undeleted, and drops an expiry
+    time that has already passed.
+
+    Otherwise an undeleted repository would be deleted again at once.
+    """
     if has_format(context.connection, WORK_FORMAT):
         check_rows(context.connection, "ends", repository_id)
         execute = context.connection.execute

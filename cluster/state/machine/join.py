@@ -1,4 +1,8 @@
-"""Applies the commands on join tokens. A token admits one replica, once. Pure, see apply.py."""
+"""Applies the commands that create, redeem and revoke the tokens with which new nodes join the
+cluster.
+
+A token admits one replica, once. Pure, see apply.py.
+"""
 
 from __future__ import annotations
 

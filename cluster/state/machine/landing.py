@@ -19,7 +19,8 @@ _EXTRA_DELETIONS_MAX = 8
 
 
 def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) -> None:
-    """Updates a branch's queue of nodes for a landing: a push that the server rebases onto it.
+    """Records an attempt to land a push on a branch: adds the proposing node to the branch's queue
+    of waiting nodes, or removes it.
 
     If the branch has moved (`is_applied`), it also records which commit each pushed commit became.
     """

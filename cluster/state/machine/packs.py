@@ -78,7 +78,9 @@ def add_packs(
     arrived_ms: int,
     packs: Sequence[log_pb2.PackAddition],
 ) -> list[bytes]:
-    """Adds the packs that are not there yet, at revision `counter`; returns their digests."""
+    """Inserts the rows of the packs that a repository does not have yet, as added at revision
+    `counter`, and returns their digests.
+    """
     added = []
     for pack in packs:
         cursor = connection.execute(

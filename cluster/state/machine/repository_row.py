@@ -46,7 +46,10 @@ class Repository:
         return log_pb2.OBJECT_FORMAT_SHA1 if self.is_undecided else self.object_format
 
     def moved_to(self, counter: int, checksum: bytes) -> Repository:
-        """Returns a copy at another revision. It avoids `replace`, which is slow."""
+        """Returns a copy of this row with a new revision counter and checksum.
+
+        It avoids `replace`, which is slow.
+        """
         return Repository(
             self.repository_id,
             self.incarnation,

@@ -1,4 +1,7 @@
-"""Applies the only command that sets log time back. Pure, see apply.py.
+"""Applies `RewindTime`, with which an admin sets log time back after a wrong clock moved it ahead;
+no other command lowers log time.
+
+Pure, see apply.py.
 
 DESIGN.md, "Setting log time back", says what becomes of each stored time.
 """

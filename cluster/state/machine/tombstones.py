@@ -88,8 +88,8 @@ def last_change_ms(connection: Connection) -> int:
 
 
 def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
-    """Deletes a bounded number of rows of these deleted repositories, skipping those that are still
-    retained.
+    """Deletes a bounded number of the remaining rows of the deleted repositories named in
+    `command`, if their retention period is over.
     """
     execute, tables, rows = context.connection.execute, _tables(context.connection), 0
     horizon_ms = retention_horizon_ms(context.connection, context.time_ms, max(command.kept_ms, 0))

@@ -37,7 +37,9 @@ _PREFERRED_HEADS = (b"refs/heads/main", b"refs/heads/master")
 
 
 class SharedPacks(NamedTuple):
-    """The packs that the transactions of one log entry share, until one transaction adds them."""
+    """The packs of a log entry that holds several transactions, as long as none of those has added
+    them to the repository.
+    """
 
     packs: Sequence[log_pb2.PackAddition]
     problem: str | None  # their `pack_problem`, found once for all members

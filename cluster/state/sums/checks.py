@@ -45,8 +45,8 @@ class VerifiedSpan(NamedTuple):
 def check_piece(
     connection: sqlite3.Connection, table: SummedTable, first: Key, last: Key
 ) -> VerifiedSpan:
-    """Verifies the checksums of a limited amount of a table's rows, from the key `first` at most to
-    the key prefix `last`, and returns how far it got.
+    """Verifies the checksums of a table's rows from the key `first` to the key prefix `last`, but
+    stops early at a size limit; returns the span that it verified.
 
     The state must have sums.
     """
@@ -236,8 +236,8 @@ def _row_before_query(table: SummedTable) -> str:
 
 @functools.cache
 def ranges_query(table: SummedTable, last_length: int) -> str:
-    """Returns SQL that reads the checksums of a table's key ranges, starting at the range that
-    contains a key.
+    """Builds the SQL query that reads a table's stored checksums, one per key range, beginning with
+    the range that contains a given key.
 
     Its parameters are a prefix of `last_length` values, and that key. Each row has the sum, whether
     the range begins beyond the prefix, and the values of its first key.

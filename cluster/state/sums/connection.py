@@ -42,7 +42,9 @@ def is_damage(error: sqlite3.Error) -> bool:
 
 
 def quotes_damage(error: UnicodeDecodeError) -> bool:
-    """Returns whether Python failed to decode SQLite's message because it quotes a damaged name."""
+    """Returns whether a UnicodeDecodeError really reports a corrupt database: SQLite's error
+    message quoted a corrupt name that is not valid UTF-8.
+    """
     message = error.object.decode(errors="replace")
     return message.startswith(("malformed database schema", *_DAMAGE_MESSAGES))
 
@@ -65,7 +67,9 @@ def report_suspect(state_dir: Path) -> None:
 
 
 class Writer(Protocol):
-    """The interface that updates the checksums on the writer's connection; see writer.py."""
+    """The interface through which the state's writing connection keeps the row checksums up to
+    date; see writer.py.
+    """
 
     format: int  # that the sums describe; a migration changes it only at the end of its batch
 
@@ -115,7 +119,9 @@ class StateConnection(CheckingConnection):
         return self.writer.copying_refs(source_id, fork_id)
 
     def report_damage(self) -> None:
-        """Asks the core to check this state, unless it is a copy."""
+        """Reports suspected corruption, so that the core process verifies this state; does nothing
+        on a connection to a temporary copy.
+        """
         if self.state_dir is not None:
             report_suspect(self.state_dir)
 

@@ -28,7 +28,9 @@ _CACHED_MAX = 2000  # ranges of one table, between two batches
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Range:
-    """A cached key range of a table, whose checksum may be newer than the saved one."""
+    """A range of a table's keys with the checksum of its rows, held in memory and possibly not
+    saved yet.
+    """
 
     start: Key
     stop: Key | None  # the start of the next range; None at the table's end

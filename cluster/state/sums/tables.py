@@ -80,7 +80,9 @@ class SummedTable:
 
     @functools.cached_property
     def source(self) -> str:
-        """The SQL FROM clause that reads this table or index itself, and no other index."""
+        """The text for an SQL FROM clause: the table's name or, if this describes an index,
+        `<table> INDEXED BY <index>`.
+        """
         return self.name if self.name == self.owner else f"{self.owner} INDEXED BY {self.name}"
 
     @functools.cached_property

@@ -80,7 +80,10 @@ class PurgePlan:
 
 
 def known_repositories(archive: Archive, scratch: Path) -> KnownRepositories:
-    """Replays all logs to list the repositories. Raises NotFound for an empty archive."""
+    """Lists the live, deleted and purged repositories in a backup archive, by replaying its logs.
+
+    Raises NotFound for an empty archive.
+    """
     archive.refuse_tier()
     refuse_rivals(archive)
     newest = timeline_at(archive)

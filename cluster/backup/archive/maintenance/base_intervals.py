@@ -75,8 +75,11 @@ def all_logs(archive: Archive) -> list[ArchivedLog]:
 def segments_between(
     log: ArchivedLog, listed: list[int], start: Stamp, end: Stamp | None, hint: int = 0
 ) -> Iterator[archive_pb2.Segment | Hole]:
-    """Yields the segments and holes from `start` to `end`, or to the end of the log. A log that
-    ends before `end`, or before its last receipt, ends with a hole."""
+    """Yields the archived log segments from the snapshot `start` to `end`, or to the end of the
+    log, and a `Hole` for each missing range.
+
+    A log that ends before `end`, or before its last receipt, ends with a hole.
+    """
     reached, is_in_hole = start.log_index, False
     # The receipts come first, because the log may grow meanwhile.
     goal = (end or max(log.receipts(reached), default=start)).log_index

@@ -77,7 +77,9 @@ class ReadOnce(Archive):
 
 @contextlib.contextmanager
 def read_once(archive: Archive, scratch: Path) -> Iterator[ReadOnce]:
-    """Wraps the archive in the cache `ReadOnce`, unless it is wrapped already."""
+    """Yields a wrapper of `archive` that downloads each log segment only once, and caches it in
+    `scratch`; an archive that is already wrapped is yielded unchanged.
+    """
     if isinstance(archive, ReadOnce):
         yield archive
         return

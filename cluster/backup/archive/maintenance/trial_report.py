@@ -57,6 +57,7 @@ class Report:
 
     @property
     def passed(self) -> bool:
+        """Whether the trial restore found no problem that fails the backup's verification."""
         return not any(finding.fails for finding in self.findings)
 
     def document(self) -> dict[str, Any]:

@@ -75,7 +75,10 @@ class Scope:
 def verify(
     archive: Archive, scope: Scope, scratch: Path, check_space: SpaceCheck = lambda size_bytes: None
 ) -> Report:
-    """Runs a trial restore. Any exception, such as a store outage, means there is no verdict."""
+    """Verifies a backup by restoring it into `scratch` (a trial restore), and returns the report.
+
+    Any exception, such as a store outage, means there is no verdict.
+    """
     trial = _Trial(archive, scope, scratch, check_space)
     newest = logs_of(archive, trial.report.timeline)
     has_begun = any(log.bases() or log.receipts() for log in newest)

@@ -1,1 +1,4 @@
-"""The queries that apply shares with readers. What apply calls must be deterministic."""
+"""The SQL queries that both the state machine and readers of the state use.
+
+What apply calls must be deterministic.
+"""

@@ -141,8 +141,8 @@ def owner_of(connection: Connection, digest: bytes) -> list[str]:
 
 
 def publications(connection: Connection, scopes: tuple[str, ...], since_ms: int) -> list[int]:
-    """Returns the times after `since_ms` of the changes that may have made a repository with these
-    scopes public.
+    """Returns the times after `since_ms` at which a repository may have become public: it was moved
+    or deleted, or `@anyone`'s grant changed on one of its `scopes`.
 
     It scans the whole access history since that time.
     """
@@ -217,8 +217,8 @@ def grants_on(
 
 
 def scopes_below(connection: Connection, path: str, kind: str = "") -> list[str] | None:
-    """Returns the repositories and folders at or below `path` that may have a policy of `kind`, or
-    without `kind` a grant.
+    """Returns the repositories and folders at or below `path` that may have a setting of this
+    `kind`, such as a rule; without `kind`, those that may have a grant.
 
     Returns None for a large folder, which may have more repositories than the site has such rows.
     """
@@ -298,7 +298,9 @@ def admins_on(connection: Connection, scopes: tuple[str, ...]) -> list[str]:
 
 
 def related_names(connection: Connection, subject: str) -> list[str]:
-    """Returns a user's name and the names of its groups; for a group, those of each member."""
+    """Returns the user `subject` and its groups; if `subject` is a group, all its members and their
+    groups.
+    """
     check_indexed(connection, "group_members_by_group", subject)
     members = [row.name for row in users(connection, subject, "", -1)] or [subject]
     return [name for member in members for name in (member, *groups_of(connection, member))]
@@ -307,7 +309,9 @@ def related_names(connection: Connection, subject: str) -> list[str]:
 def folder_policies_around(
     connection: Connection, kind: str, path: str, scopes: tuple[str, ...]
 ) -> list[PolicyRow]:
-    """Returns the policies of a kind on the folders among `scopes` and below `path`."""
+    """Returns the policies (settings such as rules) of one kind that are set on the folders in
+    `scopes`, or on subfolders of `path`.
+    """
     if path == "/":
         return policies_on_folders(connection, kind)
     folders = {scope for scope in scopes if scope.endswith("/")}
@@ -327,7 +331,9 @@ def paths_of(connection: Connection, repository_id: str) -> list[str]:
 
 
 def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
-    """Returns the policies of a kind, except those on single repositories."""
+    """Returns all policies (settings such as rules or callbacks) of this kind that are set on
+    folders.
+    """
     query = "SELECT scope FROM policies WHERE kind = ? AND substr(scope, -1) = '/'"
     scopes = {scope for (scope,) in connection.execute(query, (kind,))}
     return policies_on(connection, kind, tuple(sorted(scopes)))
@@ -357,7 +363,9 @@ def bindings_containing(connection: Connection, texts: tuple[str, ...]) -> list[
 
 
 def policy_scopes(connection: Connection, kind: str, after: str, limit: int) -> list[str]:
-    """Returns a page of the scopes that have a policy of this kind."""
+    """Returns a page of the repositories and folders that have a policy (a setting such as a rule
+    or a callback) of this kind.
+    """
     query = "SELECT DISTINCT scope FROM policies WHERE kind = ? AND scope > ? ORDER BY 1 LIMIT ?"
     scopes = [scope for (scope,) in connection.execute(query, (kind, after, limit))]
 
@@ -378,7 +386,8 @@ def policy_scope_pages(connection: Connection, kind: str) -> Iterator[list[str]]
 def policies_with_paths(
     connection: Connection, kind: str, scopes: Collection[str]
 ) -> list[tuple[str, PolicyRow]]:
-    """Returns (path, policy) for the policies of a kind on these scopes.
+    """Returns the policies (settings such as rules) of one kind on these repositories and folders,
+    each paired with the path that it is set on.
 
     A deleted repository's path is empty.
     """
@@ -416,7 +425,9 @@ def policies_around(
     after: tuple[str, str],
     limit: int,
 ) -> list[tuple[str, str, bytes]]:
-    """Returns a page of the policies on `scopes` and below `path`, as (path, name, record)."""
+    """Returns a page of the policies (settings such as rules) of one kind that are set on `scopes`
+    or anywhere below `path`, as (path, name, record).
+    """
     start = path.removeprefix("/") if path.endswith("/") else None
     below = scopes_below(connection, path, kind)
     policies, only = _source("policies", None if below is None else [*scopes, *below])

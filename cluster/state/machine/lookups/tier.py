@@ -145,12 +145,16 @@ def has_row(connection: Connection, name: bytes) -> bool:
 
 
 def holder_of(connection: Connection, name: bytes, now_ms: int) -> str | None:
-    """Returns a repository with this file that is live, or can be undeleted at `now_ms`."""
+    """Returns the id of a repository that has the pack or LFS file `name`, and is live or can be
+    undeleted at `now_ms`; None if there is none.
+    """
     return next(iter(holders_of(connection, name, now_ms, 1)), None)
 
 
 def holders_of(connection: Connection, name: bytes, now_ms: int, limit: int) -> list[str]:
-    """Returns up to `limit` repositories with this file that are live or can be undeleted."""
+    """Returns the ids of up to `limit` repositories that have the pack or LFS file `name`, and are
+    live or can be undeleted.
+    """
     table, key, value = _table_and_key(name)
     rows = connection.execute(
         # CROSS JOIN: in this order. SQLite might begin with all repositories.
