@@ -4,7 +4,7 @@ one.
 A state file is never overwritten. A new one (the first, or one made from a snapshot) is completed
 under a temporary name, synced, renamed to `state.<generation>.sqlite3`, and comes into force when
 CURRENT names it; both renames are durable before anything depends on them. So at any instant
-CURRENT names a complete file. Readers look at CURRENT before every transaction, and continue with
+CURRENT names a complete file. Readers check CURRENT before every transaction, and continue with
 the old file, unlinked or not, until then.
 
 Knows nothing of what a state means.
@@ -163,8 +163,8 @@ def install(layout: GroupLayout, group: int, database: Path, origin: Origin | No
     It must be a complete, closed state file on the same filesystem.
 
     The caller has verified its digest. The file is moved; opened stores and readers keep the old
-    one until they look again. Returns the new generation. Raises FatalError when the file is not a
-    sound state of `group`.
+    one until they check again. Returns the new generation. Raises FatalError when the file is not a
+    valid state of `group`.
     """
     _check_sound(database, group)
     fsync_file(database)

@@ -1,12 +1,12 @@
 """Reads a group's state without ever waiting, for a thread that must not block.
 
 A reader (`reader.py`) takes a transaction per call, and may have to wait for SQLite or read much.
-This reads single rows by their keys, and small repositories whole, and tells cheaply whether
+This reads single rows by their keys, and small repositories whole, and checks cheaply whether
 anything can have changed since it was asked last. Whatever is in the way (no state yet, another
 generation's file, a busy or damaged one) is answered with "cannot say": then a reader in a thread
 is asked, and says what is wrong.
 
-Like a reader it looks at CURRENT and for a refused disk before every answer.
+Like a reader it checks CURRENT, and for a refused disk before every answer.
 """
 
 from __future__ import annotations

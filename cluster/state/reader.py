@@ -1,7 +1,7 @@
 """Reads a group's state, as of the last committed batch, from any process or thread.
 
 A reader opens the state file read-only and takes a short transaction per call; nothing is held
-while its caller streams an answer. It looks at CURRENT before each call and follows it to another
+while its caller streams an answer. It checks CURRENT before each call and follows it to another
 generation, so a caller that was told "applied up to N of generation G" reads at least that. The
 caller decides whether a read has to wait for an index.
 

@@ -199,9 +199,9 @@ class StateStore:
         self._is_closed = False
         self._ended_by: BaseException | None = None  # the failure that ended all writes
         self._pack_writer: FileActions | None = None  # once an entry has held a pack
-        # Told of a repository that is not as on the node that proposed a change of it.
+        # Called for a repository that is not as on the node that proposed a change of it.
         self.on_difference: Callable[[str], None] = lambda repository_id: None
-        # Told of the LFS files that a committed entry has added, unless a tier has them.
+        # Called with the LFS files that a committed entry has added, unless a tier has them.
         self.on_lfs_files: Callable[[Sequence[bytes]], None] = lambda oids: None
         self._position = load_position(connection)
         self._sums = SumsWriter(connection)
@@ -451,7 +451,7 @@ class StateStore:
 
     def _count_sync(self) -> None:
         with self._transaction():
-            # The journal is cut up to what this reports. It may be the only copy of lost entries.
+            # The journal is compacted up to this index. It may be the only copy of lost entries.
             if load_position(self._connection).applied_index < self.applied_index:
                 raise FatalError("it has lost entries, which a restart applies again")
 
@@ -655,7 +655,7 @@ class StateStore:
         """Returns those of the packs, given as (repository id, digest), that were removed from
         their repository, so that their files can be retired at startup.
 
-        Where the history was cut, that is every pack outside the set. If a later entry adds such
+        If the history was trimmed, that is every pack outside the set. If a later entry adds such
         a pack, apply finds it in retired/.
         """
         with self._reading("looking for removed packs in") as connection:

@@ -104,7 +104,7 @@ class Stores(Protocol):
     def heal(self, file: log_pb2.PackAddition, paths: Sequence[Path]) -> bool:
         """Repairs the tier's copy of a file by uploading it again from `paths`.
 
-        Returns False if they have no sound copy either.
+        Returns False if they have no intact copy either.
         """
 
     def download(self, tier_id: bytes, file: log_pb2.PackAddition, targets: Sequence[Path]) -> None:
@@ -144,8 +144,8 @@ class Leases:
             self._tidied_at = now
 
     def begin_uses(self, units: Iterable[Unit]) -> list[Unit]:
-        """Returns the repositories or LFS files among `units` whose access counts as a new use,
-        which it does at most once per `LEASE_S` seconds, and remembers the time.
+        """Counts a use of each of these repositories or LFS files, at most once per `LEASE_S`
+        seconds, and returns those that were counted now.
 
         The requests of one clone are one use, but a lease that never lapses is many.
         """

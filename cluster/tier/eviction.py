@@ -68,7 +68,7 @@ class Evictor:
     def __init__(
         self, disk: CachedDisk, sweeper: Sweeper, lock: asyncio.Lock, cluster_id: str
     ) -> None:
-        """While `lock` is held, the group's log is not cut and its state is not replaced."""
+        """While `lock` is held, the group's log is not compacted and its state is not replaced."""
         self._disk, self._sweeper, self._lock, self._cluster_id = disk, sweeper, lock, cluster_id
         self.problem = ""  # why the last round failed, or freed nothing on a full disk
         self.awaited_bytes = 0  # that loads and writes wait for
@@ -81,7 +81,7 @@ class Evictor:
         self._listing_s = 0.0
 
     async def run(self) -> None:
-        """Evicts files whenever the disk is low on space, for ever."""
+        """Evicts files whenever the disk is low on space, until cancelled."""
         disk = self._disk
         # The edge may still hold leases that the core granted before its restart.
         old_leases_end_at = time.monotonic() + LEASE_S
@@ -242,7 +242,7 @@ class Evictor:
                 await disk.disk_threads.read(prepare_listings, disk.reader, disk.layout, unit)
         await self._sweeper.compact_log_past(disk.group, names)
         async with self._lock, contextlib.AsyncExitStack() as stack:
-            # Read again: the tier may have released a file since, and the cut may have dropped the
+            # Read again: the tier may have released a file, and compaction may have dropped the
             # entry that pushed it again. This disk's copy would then not be stored.
             stored = await disk.read(functools.partial(stored_among, names=names))
             evict_only({file.digest for file in stored}, "a file is not stored yet")

@@ -68,7 +68,7 @@ class OwnCluster:
 class Expiry:
     """Deletes the files that one cluster no longer needs from the tier's object store.
 
-    It may be killed at any step, and may run twice at once.
+    It may be killed at any step, and may run twice concurrently.
     """
 
     def __init__(

@@ -65,7 +65,7 @@ class _Load:
     is_whole: bool = True  # also the repository's packs that `digests` leaves out
     total_bytes: int = 0
     done_bytes: int = 0
-    folders: set[Path] = dataclasses.field(default_factory=set)  # of the downloads under way
+    folders: set[Path] = dataclasses.field(default_factory=set)  # of the downloads in progress
     lost: list[bytes] = dataclasses.field(default_factory=list)  # every copy was bad
 
     @property
@@ -96,7 +96,7 @@ class Loader:
         self._healing: set[asyncio.Task[None]] = set()
         self._downloads = Slots(_DOWNLOADS_MAX)
         self._coming_bytes = 0
-        self._folders: set[Path] = set()  # of all downloads under way
+        self._folders: set[Path] = set()  # of all downloads in progress
         for folder in disk.layout.quarantine.glob(_FOLDER.format("*")):  # of a core that died
             shutil.rmtree(folder)
 

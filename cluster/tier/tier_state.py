@@ -14,7 +14,7 @@ from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 
-OUTDATED = "tier-outdated"  # a file in the data directory: a twin was ahead of this cluster
+OUTDATED = "tier-outdated"  # a file in the data directory: a clone of this cluster was ahead of it
 _SUSPECTS_MAX = 100
 _FAILURE_SHOWN_S = 300.0
 

@@ -52,7 +52,7 @@ class TierTasks:
     """Runs the tier's background tasks: uploads files, checks the stored ones, and answers the
     queries by which `tier expire` finds running nodes.
 
-    Each task is a step that returns whether it has more to do at once.
+    Each task is a step that returns whether it must run again immediately.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class TierTasks:
         self._outdated = layout.data_dir / OUTDATED
         self._id_due_at = self._peers_due_at = -math.inf
         self._schedule = Schedule(layout.data_dir, "tier-check", _CHECK_INTERVAL_S)
-        self._check: Check | None = None  # under way
+        self._check: Check | None = None  # in progress
         self._checked_in = (0, 0)  # the term and the epoch
         self._checked: archiver_pb2.TierCheck | None = None
         self._lost: Lost = {}  # only the thread of `check` changes it
@@ -99,7 +99,7 @@ class TierTasks:
         self.threads.wake()
         report = self.report()
         if report != self._heard.report or self._heard.silent_ms >= _SILENT_MS_MAX:
-            with contextlib.suppress(CoreUnavailable):  # the next tick repeats it
+            with contextlib.suppress(CoreUnavailable):  # the next tick retries
                 self._node.report_tier(report)
 
     def _update_role(self) -> None:

@@ -2,7 +2,7 @@
 database and an index of its packs' locations (the catalog), then its metadata.
 
 A base counts only on objects that are listed and have no mark. So it also closes a gap in the log,
-and heals an archive that lost objects.
+and repairs an archive that lost objects.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from quorepo.storage.processes.logs import fields
 logger = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_S = 5.0
-# An expiry may mark packs that no record names yet. A base that took longer looks again.
+# An expiry may mark packs that no record names yet. A base that took longer checks again.
 _STOCK_AGE_S_MAX = 3600.0
 
 OpenTier = Callable[[], TierStore]
@@ -190,7 +190,7 @@ def _fill(
     for repository_id, pack in needed_files(state):
         if pack.digest not in wanted:
             continue
-        # Parts have other digests, so only the pack itself can heal the tier (its rule S3).
+        # Parts have other digests, so only the pack itself can repair the tier (its rule S3).
         is_stored = bool(stored_among(state, [pack.digest]))
         sources = [Source(pack)] if is_stored else known.sources(pack.digest)
         if not 0 < len(sources) <= parts_max or not all(map(listing.has, sources)):

@@ -217,7 +217,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
     """Downloads a large file, or a pack and its index, from the first intact copy in the archive,
     and returns that copy's name.
 
-    Raises ArchiveDamaged if no copy is sound.
+    Raises ArchiveDamaged if no copy is intact.
     """
 
     def read(name: str) -> memoryview:

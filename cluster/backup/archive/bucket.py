@@ -296,7 +296,7 @@ class Bucket:
             try:
                 attempts.run(lambda: self._put(name, data, overwrite=False))
             except AlreadyExistsError, PreconditionError:
-                # S3 also answers so while a rival's write is under way, which may still fail.
+                # S3 also answers so while a rival's write is in progress, which may still fail.
                 if self.exists(name):
                     return self._is_own(name, data, attempts)
                 raise
@@ -552,7 +552,7 @@ def store_error(attempt: str, error: Exception) -> ArchiveUnavailable:
     """Converts a store's error to ArchiveRefused, or to ArchiveUnavailable for an outage. `attempt`
     is a text such as "cannot read NAME from URL".
 
-    obstore gives only text, so the codes that S3, Google and Azure document tell the cause.
+    obstore gives only text, so the codes that S3, Google and Azure document identify the cause.
     """
     words = _words(error)
     for pattern, cause, step in _REFUSALS:

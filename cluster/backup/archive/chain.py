@@ -74,7 +74,7 @@ class Chain:
 
     def append(self, entries: Sequence[Entry]) -> list[bytes]:
         """Archives entries as one segment, unless another writer created it first. `last_index`
-        then tells how far the log goes.
+        then shows how far the log goes.
 
         Returns the digests of the packs that this disk lost. The next base tries them again.
         """

@@ -28,7 +28,7 @@ BASES = "backup-bases"  # in the data directory; has a group's folder while its 
 
 _SEGMENT_BYTES = 8 * 1024**2
 _READ_BYTES = 128 * 1024  # per errand on the Raft thread
-_FREE_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
+_FREE_BYTES_MIN = 128 * 1024**2  # above the reserve: exceeds journal growth between compactions
 _CACHE_PATIENCE_MS = 60_000  # for an archiver that is behind, on a disk that evictions keep full
 _POLL_INTERVAL_S = 1.0
 _SWEEP_PATIENCE_S = 3600.0  # then health says that a base holds the sweep back
@@ -68,7 +68,7 @@ class _Backlog:
     oldest_ms: int  # none of them is older
     measured_after: int = -1  # the archived index for which `oldest_ms` is exact
     fills_segment: bool = False
-    unknown_since: float | None = None  # while the group has a leader that tells no progress
+    unknown_since: float | None = None  # while the group has a leader that reports no progress
 
 
 class ArchiveFeed:
@@ -99,7 +99,7 @@ class ArchiveFeed:
         self._called_at = time.monotonic()
 
     async def run(self, data_dir: Path) -> None:
-        """Measures each group's backlog of unarchived entries at intervals, for ever."""
+        """Measures each group's backlog of unarchived entries at intervals, until cancelled."""
         file = SavedProgress(data_dir, self._known.url, self._known.cluster_id)
         self._saved = await asyncio.to_thread(file.read)
         while True:
@@ -141,7 +141,7 @@ class ArchiveFeed:
                 continue
             errand = self._host.run_on(group, functools.partial(_backlog_after, archived))
             oldest, backlog.fills_segment = await asyncio.wrap_future(errand)
-            if oldest and backlog.measured_after != archived:  # a later cut must not hide its age
+            if oldest and backlog.measured_after != archived:  # compaction must not hide its age
                 data, index, term = oldest[0]
                 backlog.oldest_ms = decode_entry(group, index, term, data).time_ms
                 backlog.measured_after = archived

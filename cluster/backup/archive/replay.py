@@ -174,7 +174,7 @@ def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
 
 
 def _begun_ms(archive: Archive, number: int) -> int:
-    with contextlib.suppress(ArchiveDamaged):  # the bases tell nearly the same
+    with contextlib.suppress(ArchiveDamaged):  # the bases give nearly the same time
         if record := read_timeline(archive, number):
             rewinds = ArchivedLog(archive, number, GROUP_DIRECTORY).rewinds()
             return corrected_ms(rewinds, 0, record.begun_ms)
@@ -189,7 +189,7 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> RebuiltS
 
     Raises:
         NotFound: the archive does not reach back to the moment, or cannot date it.
-        ArchiveDamaged: no base before the moment is sound.
+        ArchiveDamaged: no base before the moment is intact.
         ArchiveTooNew: the moment needs a newer release.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -226,7 +226,7 @@ def _refuse_undated(log: ArchivedLog, moment: Moment) -> None:
     """Raises NotFound if changes with a wrong date may lie on either side of the moment."""
     for _, trusted_ms, to_ms in moment.rewinds:
         if trusted_ms < moment.time_ms < to_ms:
-            # Receipts tell how long the log was quiet after its last change before the jump.
+            # Receipts show how long the log was quiet after its last change before the jump.
             made = (one.made_ms for one in log.receipts() if one.time_ms <= trusted_ms)
             quiet_ms = max([trusted_ms, *(made_ms for made_ms in made if made_ms < to_ms)])
             if quiet_ms < moment.time_ms:

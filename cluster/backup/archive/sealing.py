@@ -3,7 +3,8 @@
     "qrpa" | format (1 byte) | flags (1) | key id (8) and nonce (12), if encrypted | body | CRC-32
 
 The checksum and AES-256-GCM also cover the object's name, so an object is valid only in its place.
-Later formats must keep the magic, the format byte and the checksum: they tell damage from progress.
+Later formats must keep the magic, the format byte and the checksum: they distinguish a corrupt
+object from one in a newer format.
 """
 
 from __future__ import annotations

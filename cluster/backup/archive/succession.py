@@ -56,7 +56,7 @@ def supersede(
     """Creates `timeline` in the archive, which fences older clusters, and waits until their write
     leases have expired.
 
-    A caller that repeats this must give the same number and cluster id. `lease_s` is a lease that
+    A caller that retries this must give the same number and cluster id. `lease_s` is a lease that
     the caller knows of, in case the listing is out of date.
 
     Returns the length of the lease; with 0, the old cluster may write for a moment longer. Raises

@@ -75,7 +75,7 @@ class TierStore(Archive):
         self.refuse_foreign(cluster_id)
         self.bucket.check_conditional_writes()
         self.register(cluster_id)
-        self.refuse_foreign(cluster_id)  # of two clusters at once, at least one sees the other
+        self.refuse_foreign(cluster_id)  # of two concurrent clusters, at least one sees the other
         self.create(ID, secrets.token_bytes(16))
         if (tier_id := self.read(ID)) is None:
             raise ArchiveUnavailable("the store has lost the tier's id")
@@ -162,7 +162,7 @@ class TierStore(Archive):
 
         This is rule S2 of cluster/tier/DESIGN.md.
 
-        Returns False if the tier has no sound copy and no place has the right bytes.
+        Returns False if the tier has no intact copy and no place has the right bytes.
         """
         return self._put(blob, lambda: upload(self, blob, places))
 

@@ -31,7 +31,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
-_PARALLEL_LARGE_FILES = 8  # each has several pieces under way
+_PARALLEL_LARGE_FILES = 8  # each downloads several pieces in parallel
 _BATCH_BYTES = 64 * 1024**2
 _BLOCK_BYTES = 4096
 
@@ -86,7 +86,7 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
     """Downloads packs from the backup archive into `folder` and verifies them, without fsync;
     yields the outcome for each.
 
-    It keeps the sound files of an earlier run, and reads each segment once.
+    It keeps the intact files of an earlier run, and reads each segment once.
     """
     batches: dict[object, list[Source]] = {}
     for source in sources:

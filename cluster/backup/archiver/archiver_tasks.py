@@ -163,7 +163,7 @@ class Archiver:
         self._refused.add(group)
         self._led.pop(group, None)
         if isinstance(fault, OtherHistory):
-            with contextlib.suppress(ArchiveUnavailable):  # the fault says more; the task repeats
+            with contextlib.suppress(ArchiveUnavailable):  # the fault says more; the task retries
                 record_rival(self.archive())
 
     def _check_shared(self, group: int, base_name: str) -> None:
@@ -174,7 +174,7 @@ class Archiver:
             seen == base_name and time.monotonic() < seen_at + _SHARING_INTERVAL_S
         ):
             return
-        # An expiry may have removed the base since the leader told of it.
+        # An expiry may have removed the base since the leader reported it.
         later = archive.bucket.listing(base_name.rpartition("/")[0], after=base_name)
         if archive.read(base_name) is None and not any(later):
             raise ArchiveDamaged(
@@ -222,7 +222,7 @@ class Archiver:
         return problem
 
     def _report(self) -> None:
-        with self._reporting, contextlib.suppress(CoreUnavailable):  # the next tick repeats it
+        with self._reporting, contextlib.suppress(CoreUnavailable):  # the next tick retries
             report = archiver_pb2.ArchiverReport(
                 survey=self._survey if self.leads_directory() else None,
                 problems=self.threads.problems(),

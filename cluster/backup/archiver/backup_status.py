@@ -93,7 +93,7 @@ def _add_groups(
             archived_index=known.progress.index,
         )
 
-        # Without a leader, more may have been archived or acknowledged than this node has heard.
+        # Without a leader, more may have been archived or acknowledged than this node knows.
         is_led = known.leading_term or may_lead_unseen
         if is_led and known.progress.index:
             group.behind_entries = known.behind_entries

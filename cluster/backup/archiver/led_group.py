@@ -126,7 +126,7 @@ class GroupBackup:
         ]
         pause_s = min(_ROUNDS_PER_CHECK * self._config.segment_interval_s, _CHECK_INTERVAL_S_MAX)
         if waiting or time.monotonic() - self._checked_at >= pause_s or self._is_base_due():
-            self._checked_at = -math.inf  # so that a check that fails is due again at once
+            self._checked_at = -math.inf  # so that a check that fails is due again immediately
             breaks = self._breaks
             self._check_and_write_base(waiting)
             if breaks != self._breaks:
@@ -304,7 +304,7 @@ class GroupBackup:
         with self._node.scratch(group) as folder:
             state = folder / "state.sqlite3"
             index = self._node.copy_state(group, state)
-            self._node.read_index(group)  # the core hears of an applied entry after the state
+            self._node.read_index(group)  # the core learns of an applied entry after the state
             self._upload.archive_up_to(index)
             if not self._is_gap_open:
                 self._check_log(index)

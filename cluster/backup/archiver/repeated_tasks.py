@@ -1,6 +1,6 @@
 """The threads of the archiver process, for the backup and for the tier.
 
-Each thread repeats one step. A step that fails is repeated after a pause, and its problem stays
+Each thread repeats one step. A step that fails is retried after a pause, and its problem stays
 until the step succeeds. The owner's own thread only talks to the core and calls `wake`, so a store
 that hangs does not look like a dead archiver.
 """
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_S_MIN = 0.25
 
-Step = Callable[[], bool | None]  # true: it has more to do at once
+Step = Callable[[], bool | None]  # true: call it again immediately
 
 
 class RepeatedTasks:

@@ -2,8 +2,8 @@
 restore point.
 
 rpc/edge/writes/reservations.py and rpc/edge/writes/staged_repositories.py define the steps. The
-storage group decides whether a repository exists. Afterwards every path names a living repository,
-and every living repository has a path.
+storage group decides whether a repository exists. Afterwards every path names a live repository,
+and every live repository has a path.
 """
 
 from __future__ import annotations

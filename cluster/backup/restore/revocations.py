@@ -249,7 +249,7 @@ class _Comparison:
         Only a revocation removes a grant here; the deletion of its repository does not.
         """
         grants = _grants_in(self._own)
-        if self._descends:  # the tables also know what was cut from the history
+        if self._descends:  # the tables also know what was trimmed from the history
             grants = self._grants_by_tables(grants)
         paths: dict[str, str] = {}  # by scope, as the history last named it
         for action, subject, scope, role, path in self._history:
@@ -367,7 +367,7 @@ class _Comparison:
 
     def _webhooks_and_mirrors(self) -> _Changes:
         """Removes the webhooks and mirrors that were removed later, and updates changed webhooks,
-        whose old URL or secret may have been given up. A changed mirror stays, because it waits for
+        whose old URL or secret may have been retired. A changed mirror stays, because it waits for
         an admin, and its refs must stay shut."""
         query = (
             "SELECT kind, scope, name, record FROM policies"

@@ -47,7 +47,7 @@ _NO_MOMENT = "quorepo backup list shows other values for --at and --timeline"
 _BLOCK_BYTES = 4096
 _BLOCKS_PER_REPOSITORY = 9
 
-_SAMPLE_OBJECTS = 32  # as many as a restore reads at once
+_SAMPLE_OBJECTS = 32  # as many as a restore reads in parallel
 _WRITTEN_BYTES_PER_S = 200e6  # hashed, written and synced; a dry run does not try the disk
 _PACKS_PER_S = 1000
 

@@ -1,4 +1,4 @@
-"""Tells which grants, users and policies changed after a log index of the directory. Only reads.
+"""Queries which grants, users and policies changed after a log index of the directory. Only reads.
 
 The source is `access_history`. It has no row for the progress of a webhook or a mirror, nor for the
 path that a creation or an undeletion reserves.
@@ -67,7 +67,7 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
     """Returns the directory's applied index, and the changes of users, grants, policies and paths
     after log index `index`, in log order.
 
-    None means that the caller must read everything again: `index` is 0, the history was cut or
+    None means that the caller must read everything again: `index` is 0, the history was trimmed or
     replaced since, or there are too many changes.
     """
     applied = applied_index_in(directory)
@@ -83,7 +83,7 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
     if len(rows) < _ROWS_MAX:
         check_span(directory, "access_history", (index,), ())
 
-    # The cut is checked last, because the caller may read without a transaction.
+    # Trimming is checked last, because the caller may read without a transaction.
     is_whole = len(rows) < _ROWS_MAX and group_cut(directory)[0] <= index
     return applied, [AccessChange._make(row) for row in rows] if is_whole else None
 

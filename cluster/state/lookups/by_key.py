@@ -166,7 +166,7 @@ def packs_now(
 
 def _only_pushed_to(connection: sqlite3.Connection, old: RepositoryRow, new: RepositoryRow) -> bool:
     """Whether the history shows that each revision from `old` to `new` was a push, which can only
-    add packs. A revision of any other kind, or one that was cut from the history, means no."""
+    add packs. A revision of any other kind, or one that was trimmed from the history, means no."""
     if (old.repository_id, old.incarnation) != (new.repository_id, new.incarnation) or old.deleted:
         return False
     pushes: int = connection.execute(

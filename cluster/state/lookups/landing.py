@@ -73,7 +73,7 @@ def former_tips(
 ) -> list[tuple[bytes, bytes]]:
     """Returns a sample of the branches' former values as (branch, id), the newest first.
 
-    It looks 1 to 8, 16, 32 … revisions before `counter`.
+    It samples 1 to 8, 16, 32 … revisions before `counter`.
     """
     steps = (*range(1, 8), *(2**power for power in range(3, counter.bit_length() + 1)))
     counters = [max(1, counter + 1 - back) for back in steps]

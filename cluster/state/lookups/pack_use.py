@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from quorepo.cluster.state.machine.schema.special_values import IS_INHERITED, IS_OWN
 from quorepo.cluster.state.rows import PackUse
 
-# Whether another living repository has the pack `own` too. A pack of 100 deleted repositories
+# Whether another live repository has the pack `own` too. A pack of 100 deleted repositories
 # counts as well, which bounds the search.
 _IS_SHARED = (
     "(SELECT count(*) = 100 OR total(deleted_ms IS NULL) > 0 FROM ("
@@ -33,7 +33,7 @@ def pack_use_of(connection: sqlite3.Connection, repository_ids: Sequence[str]) -
 
 
 def shared_packs(connection: sqlite3.Connection, repository_id: str) -> set[bytes]:
-    """Returns the repository's packs that another living repository has too."""
+    """Returns the repository's packs that another live repository has too."""
     query = f"SELECT digest FROM packs AS own WHERE repository_id = ? AND {_IS_SHARED}"
     return {digest for (digest,) in connection.execute(query, (repository_id,))}
 

@@ -329,7 +329,7 @@ def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
 def _grants_to_revoke(
     context: Context, command: access_pb2.RevokeBelow
 ) -> list[tuple[str, str, str]]:
-    """Returns (path, scope, role) of the subject's grants that the command must look at."""
+    """Returns (path, scope, role) of the subject's grants that the command must check."""
     connection, subject = context.connection, command.subject
     query = (
         "SELECT coalesce(path, scope) AS shown, scope, role"

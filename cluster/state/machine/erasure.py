@@ -221,7 +221,7 @@ def _note_trimmed(context: Context, index: int, time_ms: int, request_id: bytes)
     """Records that the history is deleted up to this entry, and forgets that request's result."""
     execute = context.connection.execute
 
-    # The tables are cut one after the other, so an earlier table may have got further.
+    # The tables are trimmed one after the other, so an earlier table may have got further.
     if index > group_cut(context.connection)[0]:
         execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
 

@@ -53,7 +53,7 @@ def set_living(context: Context, repository_id: str, *, is_living: bool) -> None
     """Updates a repository's expiry record when it is deleted or undeleted, and drops an expiry
     time that has already passed.
 
-    Otherwise an undeleted repository would be deleted again at once.
+    Otherwise an undeleted repository would be deleted again immediately.
     """
     if has_format(context.connection, WORK_FORMAT):
         check_rows(context.connection, "ends", repository_id)
@@ -66,7 +66,7 @@ def set_living(context: Context, repository_id: str, *, is_living: bool) -> None
 
 def drop_expired(context: Context) -> None:
     """Removes all expiries that have passed when a timeline starts, so that restored repositories
-    are not deleted at once.
+    are not deleted immediately.
     """
     if has_format(context.connection, WORK_FORMAT):
         context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))

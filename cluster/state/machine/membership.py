@@ -28,7 +28,7 @@ _KINDS = (
 
 
 def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Applied:
-    """Records a change of the members, unless another change is under way."""
+    """Records a change of the members, unless another change is in progress."""
     if command.kind not in _KINDS or not command.node or not command.replica_id:
         return _invalid("a change of the members needs a kind, a node and a replica id")
     if command.kind in _ADDING_KINDS and not command.peer_address:

@@ -6,7 +6,7 @@ repository is unknown or deleted, another object format, a command that contradi
 PACKS_CHANGED: the prune epoch differs, or a removed pack is not in the set. Prune has further
 refusals, in `_refuse_prune`.
 
-Apply never looks into a pack. Every replica checked the contents of the added packs before the
+Apply never reads a pack. Every replica checked the contents of the added packs before the
 entry got into its journal (cluster/packs/replacements.py; cluster/DESIGN.md, invariant 7).
 
 A pack that is both removed and added stays as it is: the merge of packs may be, byte for byte, one

@@ -163,7 +163,7 @@ class _Names:
     def conflict_of(self, name: bytes) -> bytes | None:
         """Returns a ref that conflicts with `name`, as `a` does with `a/b`; None if there is none.
 
-        It looks at the parents first, beginning with the shortest.
+        It checks the parents first, beginning with the shortest.
         """
         for parent in _parents(name):
             if parent in self._created:

@@ -121,7 +121,7 @@ def _expire_forgotten(context: Context, to_ms: int) -> None:
 
 def _move_deadlines(context: Context, command: log_pb2.RewindTime) -> None:
     statements = [
-        # Once its retention had ended, a tombstone may have lost files, or rows by a history cut.
+        # Once its retention had ended, a tombstone may have lost files, or had rows trimmed.
         "UPDATE repositories SET purge_ms = NULL"
         " WHERE deleted_ms IS NOT NULL AND purge_ms > :to AND purge_ms <= :from"
         " AND (repository_id NOT IN (SELECT value FROM json_each(:intact))"

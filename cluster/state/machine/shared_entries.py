@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from quorepo.internal.v1 import log_pb2
 
-# The cuts and the readers of the history handle all rows of an entry in one step.
+# Trimming and the readers of the history handle all rows of an entry in one step.
 MEMBERS_MAX = 256
 
 

@@ -6,7 +6,7 @@ verified under another prune epoch, an object format does not fit, the command c
 After that each ref has its own verdict (machine/refs.py). When no ref succeeded, nothing happens at
 all: no pack is added, the revision stays, no repository comes into being.
 
-Apply never looks into a pack: the new object ids were verified to exist and be connected under the
+Apply never reads a pack: the new object ids were verified to exist and be connected under the
 prune epoch that the transaction names (cluster/DESIGN.md, invariant 6).
 
 HEAD of a repository that was created without a default branch follows the first transaction that

@@ -33,7 +33,7 @@ class ReadOnce(Archive):
         self._seeking = threading.Lock()
         self._held: set[tuple[str, bytes]] = set()
         self._base_faults: dict[str, None] = {}
-        self._resume_at: dict[str, Stamp] = {}  # the newest sound base of each log
+        self._resume_at: dict[str, Stamp] = {}  # the newest intact base of each log
 
     def record[M: Message](self, name: str, kind: type[M]) -> M | None:
         """Reads an archived object as a protobuf message, and caches a log segment in the scratch

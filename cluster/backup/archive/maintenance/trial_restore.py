@@ -1,6 +1,6 @@
 """Verifies an archive by restoring from it into a scratch folder. It writes nothing to the store.
 
-Damage to the present always fails a trial. Damage to older moments, which no base can heal, is
+Damage to the present always fails a trial. Damage to older moments, which no base can repair, is
 reported by every trial that meets it, but fails only a trial of everything.
 """
 

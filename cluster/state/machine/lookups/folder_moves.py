@@ -1,6 +1,6 @@
 """Checks the precondition of each step of moving a folder. Pure, see apply.py.
 
-A retry of a move may run beside its first attempt, and users keep creating repositories. So each
+A retry of a move may overlap its first attempt, and users keep creating repositories. So each
 step names the stage that its proposer saw, and the old folder loses a setting only while it is
 empty.
 """

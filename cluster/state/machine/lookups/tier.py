@@ -112,7 +112,7 @@ def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.P
 
 
 def stored_names(connection: Connection) -> list[bytes]:
-    """Returns the names of all files in the tier at once, for a command on a stopped node."""
+    """Returns the names of all files in the tier in one list, for a command on a stopped node."""
     if not has_format(connection, TIER_FORMAT):
         return []
     check_rows(connection, "stored")

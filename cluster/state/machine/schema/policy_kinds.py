@@ -48,7 +48,7 @@ MIRROR: Final = "mirror"
 # Restore: deleted if it was removed later, and replaced if it was changed later.
 WEBHOOK: Final = "webhook"
 
-# A delivery that an admin gave up.
+# A delivery that an admin skipped.
 # Key: the webhook's scope, WEBHOOK_ID/DELIVERY_ID. Record: the byte 1.
 # Deletion: with its webhook, also in a restore.
 WEBHOOK_SKIP: Final = "webhook skip"
