@@ -1,1 +1,3 @@
-"""One replica's disk: packs, quarantine, git protocol. Knows no Raft and no network."""
+"""The storage layer of a node: the files in its data directory, git's packs and wire protocol, and
+the worker processes that read and write them. Knows no Raft and no network.
+"""

@@ -51,8 +51,8 @@ def sized_cache[V](size_max: int, size_of: Callable[[V], int]) -> LRUCache[Any, 
 
 
 def trim[K: Hashable, V](cache: LRUCache[K, V], size_max: int, size_of: Callable[[V], int]) -> None:
-    """Measures the values again, because they grow in place, and evicts the least recently used
-    until their total size is at most `size_max`.
+    """Evicts a cache's least recently used values until their total size is at most `size_max`; it
+    measures all values again, because they can grow in place.
     """
     size = sum(size_of(Cache.__getitem__(cache, key)) for key in cache)  # keeps the order
     while size > size_max:

@@ -20,9 +20,9 @@ def with_conclusion(cause: str) -> str:
 
 
 def without_conclusion(quoted: str) -> str:
-    """Returns another error's text without the claim that nothing was changed.
+    """Removes the words "nothing was changed" from an error message that another error quotes.
 
-    That claim is about one step or attempt, and may be false for the request that quotes it.
+    Those words are about one step or attempt, and may be false for the request that quotes it.
     """
     return quoted.replace(f"; {NOTHING_CHANGED}", "")
 

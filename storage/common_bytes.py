@@ -10,7 +10,7 @@ _XOR_BYTES_MAX = 256  # so few bytes are compared faster as two numbers
 
 
 def common_prefix_length(one: bytes, other: bytes) -> int:
-    """Returns the length of the common prefix."""
+    """Returns the length of the common prefix of two byte strings."""
     low, high = 0, min(len(one), len(other))
     while high - low > _XOR_BYTES_MAX:
         # By pieces that fit into the processor's cache, and then by halves.
@@ -24,7 +24,7 @@ def common_prefix_length(one: bytes, other: bytes) -> int:
 
 
 def common_suffix_length(one: bytes, other: bytes, at_most: int) -> int:
-    """Returns the length of the common suffix."""
+    """Returns the length of the common suffix of two byte strings, up to `at_most`."""
     low, high = 0, at_most
     while high - low > _XOR_BYTES_MAX:
         middle = min(low + _PIECE_BYTES, (low + high + 1) // 2)

@@ -54,12 +54,16 @@ def split_address(address: str) -> tuple[str, Moment | None]:
 
 
 def path_of(address: str) -> str:
-    """Returns the normalized repository path of an address, without any `/at/...` suffix."""
+    """Returns the normalized repository path in an address such as `team/app.git/at/1.42`, without
+    the suffix that selects a past state.
+    """
     return split_address(address)[0]
 
 
 def normalize_address(address: str) -> str:
-    """Normalizes the repository path of a read, and keeps any `/at/...` suffix."""
+    """Normalizes a repository address such as `/team/app.git/at/1.42`, and keeps the optional
+    `/at/...` suffix that selects a past state.
+    """
     path, moment = split_address(address)
     return path if moment is None else f"{path}{AT}{moment}"
 

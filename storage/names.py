@@ -105,5 +105,7 @@ def describe_invisible(component: str) -> str:
 
 
 def last_argument(path: str) -> str:
-    """Quotes a path for the end of a command that users paste. It never reads as an option."""
+    """Shell-quotes a path for use as the last argument of a suggested command, after `--` if it
+    starts with a dash. It never reads as an option.
+    """
     return ("-- " if path.startswith("-") else "") + shlex.quote(path)

@@ -57,7 +57,7 @@ class ObjectFormat(enum.Enum):
 
     @property
     def dulwich(self) -> dulwich.object_format.ObjectFormat:
-        """The same format as dulwich's object."""
+        """The equivalent `ObjectFormat` of the dulwich library."""
         return dulwich.object_format.OBJECT_FORMATS[self.value]
 
     @property
@@ -79,7 +79,9 @@ class ObjectFormat(enum.Enum):
 
     @classmethod
     def from_name(cls, name: str | bytes) -> ObjectFormat:
-        """Returns the format with git's name. Raises InvalidArgument for any other name."""
+        """Returns the object format that git calls `name`: "sha1" or "sha256". Raises
+        InvalidArgument for any other name.
+        """
         text = name.decode("ascii", "replace") if isinstance(name, bytes) else name
         try:
             return cls(text)
@@ -88,8 +90,9 @@ class ObjectFormat(enum.Enum):
 
     @classmethod
     def from_number(cls, number: int) -> ObjectFormat:
-        """Returns the format with that number in log.proto. 0, which an undecided repository has,
-        reads as SHA-1. Raises InvalidArgument for any other number.
+        """Returns the hash algorithm for its enum value in log.proto, the schema of Raft log
+        entries. 0, which an undecided repository has, reads as SHA-1. Raises InvalidArgument for
+        any other number.
         """
         if number == 0:
             return cls.SHA1

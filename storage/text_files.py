@@ -47,7 +47,9 @@ def as_utf8(content: bytes) -> bytes:
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
-    """Returns a file's text. `errors` is as in `bytes.decode`. Raises UndecodableText."""
+    """Decodes a text file as UTF-8, or in the encoding that its byte order mark names. `errors` is
+    as in `bytes.decode`. Raises UndecodableText.
+    """
     content = as_utf8(content)
     if b"\0" in content:  # valid UTF-8, but the caller's parser would name a wrong cause
         raise UndecodableText("is binary, or UTF-16 without a byte order mark")

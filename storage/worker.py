@@ -1,4 +1,5 @@
-"""A worker process: does one job after another, under a memory limit, and dies with its parent.
+"""The main program of a worker process, which runs one job at a time under a memory limit, and
+exits when its parent does.
 
 On a node it is a fork of storage/worker_template.py. Without a template, it is started as
 

@@ -141,8 +141,8 @@ def _listen() -> socket.socket:
 
 
 def main() -> int:
-    """Imports a worker's modules, and then forks a worker for each request until it is killed. In a
-    worker, it returns that worker's exit code.
+    """Runs the fork server: imports the modules that workers need, and then forks a worker process
+    for each request until it is killed. In a worker, it returns that worker's exit code.
     """
     die_with_parent()
     heartbeat.connect_heartbeat()

@@ -1,4 +1,6 @@
-"""Detects whether files have changed since they were read."""
+"""Detects from `stat` results whether files on disk have changed, so that a running node can reload
+them.
+"""
 
 from __future__ import annotations
 

@@ -33,8 +33,8 @@ def folder_of(layout: GroupLayout, repository_id: str) -> Path:
 
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
-    """Yields (Unix time of last use, id) for each repository on this disk; the time is 0 for a
-    deleted one. A living repository is left out if eviction has taken all its packs.
+    """Yields (Unix time of last use, repository id) for each repository on this disk; the time is 0
+    for a deleted one. A living repository is left out if eviction has taken all its packs.
     """
     yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
     for repository_id in names_in(layout.repositories, ".git"):

@@ -62,7 +62,8 @@ def describe_failure(data_dir: Path, note: str) -> str:
 
 
 def next_step(config: Path | str = "FILE") -> str:
-    """Returns the advice for a failed disk.
+    """Returns the instructions that an error message gives the operator after a disk I/O error;
+    `config` is the configuration file to name in them.
 
     After a failed fsync, the kernel's cache shows data that the disk lacks: hence the mount.
     """
@@ -74,8 +75,8 @@ def next_step(config: Path | str = "FILE") -> str:
 
 
 def refuse_failed_disk(data_dir: Path, config: Path | str = "FILE") -> None:
-    """Raises Rejected if a disk error is recorded, so that no cluster is built on that disk. Raises
-    Rejected, OSError.
+    """Raises Rejected if the data directory has the marker file of an earlier disk I/O error, so
+    that no cluster is built on that disk. Also raises OSError.
     """
     if (note := read_disk_error(data_dir)) is not None:
         raise Rejected(

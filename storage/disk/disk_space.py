@@ -1,4 +1,5 @@
-"""The disk reserve of a node: below it the node accepts no new writes.
+"""Tracks a node's free disk space against a configured reserve, below which the node accepts no new
+writes.
 
 The reserve lets accepted writes finish: journal records, SQLite's files and promoted packs. Down to
 half of the reserve a replica still stores writes that other nodes accepted; below that it stores
@@ -220,8 +221,8 @@ class DiskReserve:
         return bool(self.lack())
 
     def full(self) -> bool:
-        """Returns whether free space is below half the reserve, so that even peers' data is
-        refused.
+        """Returns whether free disk space is below half the reserve, at which point the node also
+        refuses data that other nodes replicate to it.
         """
         self._measure()
         return bool(self._full)
@@ -240,7 +241,8 @@ class DiskReserve:
             raise self._refusal(self._reserve_bytes)
 
     async def await_space(self, size_bytes: int = 0) -> None:
-        """Checks the free space like `check_new`, but tries to evict packs before it fails.
+        """Raises StorageFull if writing `size_bytes` would leave less free disk space than the
+        reserve, but first tries to make space by evicting packs.
 
         Also raises what `evict` raises.
         """

@@ -33,7 +33,9 @@ _PEELED = "peeled"  # storage/git/protocol/peeled_file.py
 
 
 class Fork(NamedTuple):
-    """A new repository, and the packs that it takes from its source."""
+    """Describes a fork whose folder is to be created: its id, its source, and the packs to
+    hard-link from that source.
+    """
 
     repository_id: str
     source_id: str
@@ -51,7 +53,8 @@ class _File(NamedTuple):
 def make_forks(
     layout: GroupLayout, forks: Iterable[Fork], unsynced_packs: Container[tuple[str, bytes]]
 ) -> list[Fork]:
-    """Makes the folders with all their packs, durably, and returns the forks that it made.
+    """Durably creates the repository folder of each fork, with hard links to its source's packs,
+    and returns the forks that got one.
 
     Leaves a fork out if it has a folder already, or if a file of its source cannot be linked.
     `ensure_repository` and `promote_pack` handle those cases. A fork that takes neither packs nor

@@ -1,4 +1,5 @@
-"""Lists the repositories and packs on a node's disk, regardless of the node's state.
+"""Lists the repositories and packs that are actually on a node's disk, without consulting the state
+database.
 
 Apply takes no lock, so it may move a repository during a listing. Listings of repositories are lazy
 and in no order, because a folder may hold hundreds of thousands.

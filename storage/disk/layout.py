@@ -1,4 +1,5 @@
-"""Names and durable moves of files in the data directory of one node.
+"""Defines the paths of repositories and packs in a node's data directory, and creates and moves
+these files durably.
 
     <data_dir>/groups/<group>/
       CURRENT, state.<generation>.sqlite3      the state machine's (cluster/state)
@@ -144,8 +145,10 @@ class GroupLayout:
         return folder / f"{name}.pack", folder / f"{name}.idx"
 
     def pack_paths_elsewhere(self, repository_id: str, digest: bytes) -> list[tuple[Path, Path]]:
-        """Returns the other possible paths of a pack and its index: retired, in quarantine, and in
-        the deleted repository."""
+        """Returns the fallback (.pack, .idx) paths for a pack that is not in its repository's
+        folder: among the retired packs, in quarantine, and in the repository's folder after its
+        deletion.
+        """
         return [
             self.retired_pack_paths(digest),
             self.quarantine_paths(digest),
@@ -166,7 +169,9 @@ class GroupLayout:
         return self.quarantine / f"upload-{os.getpid()}-{uuid.uuid4().hex}.tmp"
 
     def create(self) -> None:
-        """Creates the folders of the group, durably."""
+        """Durably creates the directories in which a Raft group stores its repositories and
+        packs.
+        """
         groups = self.state_dir.parent
         for folder in (self.quarantine, self.retired_pack_folder, self.repositories):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -276,7 +281,9 @@ def ensure_repository(
 def ensure_repositories(
     layout: GroupLayout, formats: Mapping[str, ObjectFormat], sync: Sync = fsync_paths
 ) -> None:
-    """Creates or restores the missing repositories, by id. New ones share one call of `sync`."""
+    """Creates a bare repository for each id in `formats` that has none, or moves its folder back
+    from retired/. New ones share one call of `sync`.
+    """
     new: dict[Path, ObjectFormat] = {}
     for repository_id, object_format in formats.items():
         repository = layout.repository(repository_id)
@@ -322,8 +329,9 @@ def begin_repository(home: Path) -> Path:
 
 
 def finish_repositories(homes: Collection[Path]) -> None:
-    """Renames the temporary folders from `begin_repository` to their final names, and fsyncs their
-    parents. Their contents must be durable.
+    """Renames newly built repositories from their temporary folders to their final paths `homes`,
+    and fsyncs the parent directories. The folders come from `begin_repository`, and their contents
+    must be durable.
     """
     for home in homes:
         failpoint("layout.repository.before_rename")
@@ -541,7 +549,9 @@ def _git_config(object_format: ObjectFormat) -> bytes:
 
 
 def write_new(path: Path | str, data: bytes | bytearray, mode: int, *, sync: bool) -> None:
-    """Creates a file with `data`. `sync` makes its bytes durable, not its name."""
+    """Creates a file with `data`; with `sync` it fsyncs the file, but not its directory. `sync`
+    makes its bytes durable, not its name.
+    """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     descriptor = os.open(path, flags, mode)
     with open(descriptor, "wb", buffering=0) as file:

@@ -33,21 +33,21 @@ class WrongContent(InvalidArgument):
 
 
 def lfs_name(oid: bytes) -> bytes:
-    """Returns an LFS file's id with a tag byte, so that it can be listed together with pack
-    digests. It is one byte longer than the digest of any pack.
+    """Returns an LFS file's id with a marker byte added, which distinguishes it from a pack digest
+    where both are listed together. It is one byte longer than the digest of any pack.
     """
     return _TAG + oid
 
 
 def lfs_oid(name: bytes) -> bytes | None:
-    """Extracts the LFS file's id from a tagged name (`lfs_name`); returns None for the digest of a
-    pack.
+    """Returns the LFS object id in `name`, which is either such an id with a marker byte
+    (`lfs_name`) or a pack digest; None for a pack digest.
     """
     return name[1:] if len(name) == DIGEST_BYTES + 1 and name.startswith(_TAG) else None
 
 
 def describe_stored_file(name: bytes) -> str:
-    """Returns "pack DIGEST" or "LFS file OID", for use in messages."""
+    """Formats the id of a pack or an LFS file for a message, as "pack DIGEST" or "LFS file OID"."""
     oid = lfs_oid(name)
     return f"pack {name.hex()}" if oid is None else f"LFS file {oid.hex()}"
 
@@ -96,7 +96,9 @@ class LfsWriter:
             self._close()
 
     def restart(self) -> None:
-        """Forgets what was written; the next byte is the first again."""
+        """Discards the bytes written so far, so that the transfer can start again from the
+        beginning.
+        """
         with self._lock:
             self._remove()
             self._hash = hashlib.sha256()
@@ -136,7 +138,9 @@ class LfsWriter:
 
 
 def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> None:
-    """Stores small files, by oid, with shared syncs. The caller has checked their hashes."""
+    """Durably writes small LFS files, given as contents by object id, and batches their fsyncs. The
+    caller has checked their hashes.
+    """
     temporaries = {oid: layout.new_upload() for oid in contents}
     try:
         for oid, temporary in temporaries.items():
@@ -204,9 +208,7 @@ def lfs_folders(layout: GroupLayout) -> list[Path]:
 
 
 def lfs_oids_in(folder: Path) -> Iterator[bytes]:
-    """Yields the ids of the LFS files in one subfolder of the LFS store, regardless of the node's
-    state.
-    """
+    """Yields the ids of the LFS files that are on disk in one subfolder of the LFS store."""
     for name in os.listdir(folder):
         if len(name) == 2 * DIGEST_BYTES:
             with contextlib.suppress(ValueError):  # not a file of quorepo

@@ -36,8 +36,8 @@ class CopyFailed(OSError):
 
 
 def link_or_copy(source: Path | str, target: Path | str, copies: Path, name: str = "") -> None:
-    """Hard-links `target` to `source`, or to a copy of it if `source` has reached the link limit.
-    The caller syncs the target's folder.
+    """Creates `target` as a hard link to `source`, or to a copy in the folder `copies` if `source`
+    has reached the file system's link limit. The caller syncs the target's folder.
 
     `name` is the file's name in a repository, if the target has another one. Raises CopyFailed.
     """

@@ -1,4 +1,5 @@
-"""Handles unreadable blocks in files that are mapped into memory.
+"""Handles disk read errors in memory-mapped files, which would otherwise kill the process with
+SIGBUS.
 
 Where `read` fails with EIO, a mapping kills the process with SIGBUS, and Python cannot recover from
 that. So a file that is about to be hashed is read once before. For the other reads, the dying

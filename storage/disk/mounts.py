@@ -32,8 +32,8 @@ def is_on_other_mount(one: Path, other: Path) -> bool:
 
 
 def folders_on_other_mounts(layout: GroupLayout, mount_points: Iterable[Path]) -> Iterator[Path]:
-    """Yields the folders that are on another mount than the quarantine, although pushes, merges or
-    deletions must rename files into them.
+    """Yields the data folders that are on a different mount than the quarantine folder, which is a
+    misconfiguration: files must be renamed into them.
 
     Every file starts in the quarantine. The node ends when such a move fails.
     """

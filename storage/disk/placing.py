@@ -33,7 +33,9 @@ _PAGE_REPOSITORIES = 10_000
 
 
 class RepositoryPacks(NamedTuple):
-    """A repository, and the packs that its folder must have."""
+    """A repository's id and the digests of the packs that must be put into its folder when a
+    snapshot or a backup is installed.
+    """
 
     repository_id: str
     object_format: ObjectFormat
@@ -42,7 +44,8 @@ class RepositoryPacks(NamedTuple):
 
 
 def place_packs(layout: GroupLayout, repositories: Iterable[RepositoryPacks]) -> None:
-    """Gives the repositories their packs, durably, from quarantine or from other repositories.
+    """Durably puts the listed packs into each repository's folder, by moving them from quarantine
+    or hard-linking them from another repository.
 
     The packs' contents must be durable. The caller then retires the deleted repositories that are
     outside retired/, and their removed packs. Raises PackFileMissing, CopyFailed.

@@ -88,7 +88,8 @@ class Schedule:
             return ScheduleState()
 
     def is_due(self) -> bool:
-        """Returns whether a run is unfinished, or the interval has passed.
+        """Returns whether the periodic job should run now: its last run is unfinished, or its
+        interval has passed.
 
         The job is also due if its last run lies in the future: the real time of that is unknown.
         """
@@ -107,7 +108,9 @@ class Schedule:
             await asyncio.to_thread(self.finish)
 
     def start(self) -> ScheduleState:
-        """Records that a run starts or continues, and returns the state."""
+        """Records that a run of the periodic job starts or resumes, and returns the job's saved
+        progress.
+        """
         now_s = self._clock()
         started_s = min(self.record.started_s or now_s, now_s)
         deadline_s = self._interval_s and started_s + max(self._interval_s, _RUN_S_MIN)
@@ -115,7 +118,9 @@ class Schedule:
         return self.record
 
     def advance(self, position: str) -> None:
-        """Saves the position at which the run continues after a restart."""
+        """Saves a checkpoint of the periodic job's current run, from which it resumes after a
+        restart.
+        """
         self._update(position=position)
 
     def suspend(self) -> None:
@@ -124,7 +129,9 @@ class Schedule:
             self._update(deadline_s=0.0)
 
     def finish(self, since_s: float | None = None) -> None:
-        """Records the end of a run. The next interval counts from `since_s`, or from now."""
+        """Records that the periodic job's current run has finished. The next interval counts from
+        `since_s`, or from now.
+        """
         now_s = self._clock()
         self.record = ScheduleState(now_s if since_s is None else since_s, now_s)
         self._write(self.record)
@@ -157,7 +164,9 @@ def _read(file: Path) -> ScheduleState:
 
 
 def overdue_jobs(data_dir: Path, now_s: float) -> list[str]:
-    """Returns the names of the jobs, of any process, whose run has missed its deadline. Blocks."""
+    """Returns the names of this node's periodic background jobs that have missed their deadline.
+    Blocks.
+    """
     names = []
     for file in sorted((data_dir / SCHEDULES).glob("*.json")):
         with contextlib.suppress(*_UNREADABLE):  # the job logs it, and runs

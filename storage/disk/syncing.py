@@ -1,4 +1,4 @@
-"""Makes several files durable at once.
+"""Fsyncs many files and directories in one batch, in parallel where that is faster.
 
 A journalling file system serves concurrent syncs with one journal commit. Syncing two files
 together therefore takes little longer than syncing one.

@@ -31,7 +31,9 @@ def note_unreadable(layout: GroupLayout, digest: bytes) -> None:
 
 
 def take_unreadable(layout: GroupLayout) -> set[bytes]:
-    """Returns the digests of the reported packs, and removes their markers. Raises OSError."""
+    """Returns the digests of the packs that readers have reported as unreadable, and deletes the
+    marker files of those reports. Raises OSError.
+    """
     if not layout.suspects.is_dir():
         return set()
     taken = set()

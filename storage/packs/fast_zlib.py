@@ -27,6 +27,7 @@ QUICK_STREAM_START: Final = b"\x68\x43"
 
 
 def compress_quickly(content: bytes) -> bytes:
-    """Compresses a short-lived copy of an object. A merge that keeps the copy recognizes it by
-    `QUICK_STREAM_START`, and compresses it again."""
+    """Compresses an object at a fast zlib level, for a copy that is expected to be replaced soon. A
+    merge that keeps the copy recognizes it by `QUICK_STREAM_START`, and compresses it again.
+    """
     return zlib.compress(content, level=3, wbits=14)

@@ -1,4 +1,5 @@
-"""Joins small verified packs into one pack, from their indexes alone.
+"""Concatenates small verified packs into one pack, using only their indexes and without parsing
+their entries.
 
 The entries are copied in runs and never parsed: a delta names its base by id or by distance, and
 both survive a move of the whole run (gitformat-pack(5)). As in a completed thin pack, all entries
@@ -36,7 +37,9 @@ class JoinedPack:
 
     @property
     def object_count(self) -> int:
-        """The number of all objects, including appended bases."""
+        """The number of objects in the concatenated pack, including the delta bases that were
+        appended to complete thin packs.
+        """
         return len(self._sent) + len(self._bases)
 
     def add(self, pack: bytes, index: bytes, thin_bytes: int) -> bool:
@@ -62,7 +65,7 @@ class JoinedPack:
         return True
 
     def write(self) -> tuple[bytes, bytes]:
-        """Returns the pack and its index."""
+        """Returns the bytes of the concatenated pack and of its index."""
         pieces = [_HEADER.pack(b"PACK", 2, self.object_count), *self._runs]
         places, end = dict(self._sent), self.thin_bytes
         for oid, (entry, crc32) in self._bases.items():

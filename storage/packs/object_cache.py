@@ -50,7 +50,7 @@ class ObjectCache:
                 self._bytes -= len(dropped) + _OVERHEAD_BYTES
 
     def drop_oversized(self) -> None:
-        """Drops the newest object if it alone exceeds the bound."""
+        """Evicts the most recently cached object if it alone exceeds the cache's size limit."""
         with self._lock:
             if self._bytes > self._bytes_max:
                 self._objects.clear()
@@ -63,7 +63,7 @@ class ObjectCache:
                 self._bytes -= len(self._objects.pop(key)[1]) + _OVERHEAD_BYTES
 
     def keep_only(self, pack_numbers: Container[int]) -> None:
-        """Drops the objects of all other packs."""
+        """Evicts all cached objects except those from the packs `pack_numbers`."""
         with self._lock:
             keys = list(self._objects)
         for key in keys:
@@ -74,5 +74,5 @@ class ObjectCache:
 
     @property
     def bytes_held(self) -> int:
-        """Bytes held now, an estimate of overhead included."""
+        """The bytes of memory that the cached objects use, including estimated overhead."""
         return self._bytes

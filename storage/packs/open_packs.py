@@ -18,8 +18,9 @@ _OPENED_AT_ONCE_BYTES_MAX = 256 * 1024
 
 
 def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
-    """Opens the unopened packs if they are few and small, as those of recent pushes are; else
-    returns False. `sizes` has the bytes of every pack."""
+    """Opens a repository's not yet opened packs if they are few and small, as after recent pushes,
+    and returns False otherwise. `sizes` has the bytes of every pack.
+    """
     both = zip(objects.packs, sizes, strict=True)
     missing = [(pack, size) for pack, size in both if not pack.shared.is_open]
     total = sum(size for _, size in missing)

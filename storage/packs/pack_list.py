@@ -1,4 +1,5 @@
-"""A list of packs that only grows, and one table of the objects in its small packs.
+"""An append-only list of a repository's packs, with a combined object lookup table for the small
+ones.
 
 The revisions of a repository mostly differ by packs at the end, so their sets share one list. Each
 set sees only the packs before its own length.
@@ -47,8 +48,8 @@ class PackList(MemoryAccounted):
             self.digests += tuple(pack.digest for pack in packs)
 
     def unindexed(self, count: int) -> list[PackFile]:
-        """Returns, in order, those of the first `count` packs whose objects may be missing from the
-        combined lookup table of small packs.
+        """Returns the packs, among the first `count`, that must be searched one by one because the
+        list's combined object lookup table may not cover them. They keep their order.
         """
         with self._lock:
             return [pack for pack, place in self._unindexed.items() if place < count]
@@ -71,8 +72,8 @@ class PackList(MemoryAccounted):
         return True
 
     def counted_parts(self) -> list[MemoryAccounted]:
-        """Returns the Python objects whose memory a cache must count for this list: itself, its
-        packs and their shared files.
+        """Returns the objects whose memory this list keeps in use, for the pack cache's memory
+        accounting: the list itself, its packs and their shared open files.
         """
         packs = self.packs
         return [self, *packs, *(pack.shared for pack in packs)]

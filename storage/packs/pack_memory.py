@@ -25,7 +25,9 @@ class MemoryAccounted:
         self.kept_bytes = 0
 
     def account_memory(self, size: int) -> None:
-        """Adds `size` bytes to the memory that is accounted to this object for its lifetime."""
+        """Records that this object holds `size` more bytes of memory, which count against the limit
+        for open packs until it is freed.
+        """
         global _noted_bytes
         self.kept_bytes += size
         _noted_bytes += size
@@ -41,8 +43,8 @@ class MemoryCounter:
         self._counted: set[MemoryAccounted] = set()
 
     def add(self, parts: Iterable[MemoryAccounted], *, always: bool = False) -> bool:
-        """Counts the memory of a cache entry's objects if it fits within the limit, and returns
-        whether it did.
+        """Adds the memory of `parts` to the running total and returns True, or returns False if
+        that would exceed the limit and `always` is not set.
         """
         new = set(parts) - self._counted
         size = sum(part.kept_bytes for part in new)

@@ -41,8 +41,8 @@ class PackRoots:
 
 
 def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
-    """Builds the record of a self-contained pack's roots, the objects that no other object in it
-    refers to, from their ids and types.
+    """Builds a `PackRoots` from the ids and types of a self-contained pack's roots, the objects
+    that no other object in it refers to.
     """
     if len(roots) > _ROOTS_MAX or not {COMMIT, TAG}.issuperset(roots.values()):
         return PackRoots(False)

@@ -23,7 +23,9 @@ _STEPS = 5000  # more than the queries' own budget lets them take
 
 
 class BudgetLimits(NamedTuple):
-    """The objects, bytes and steps that a thread may spend on one read."""
+    """The maximum number of git objects, bytes and loop iterations that one repository read may use
+    in a thread.
+    """
 
     objects: int
     size: int
@@ -43,7 +45,7 @@ class ObjectTooLarge(TooMuchWork):
 
 
 class Preempted(Exception):
-    """Raised in a read that must give up its thread, and will start again.
+    """Raised inside a repository read to make it release its thread; the read is restarted later.
 
     It is no `TooMuchWork`, because some readers turn that into a shorter answer or a refusal.
     """
@@ -65,12 +67,15 @@ class ReadBudget:
 
     @property
     def is_spent(self) -> bool:
-        """Whether the budget is exhausted, so that a larger one would have let
-        the read continue."""
+        """Whether the read has exceeded its limit on objects, bytes or loop iterations, so that a
+        larger budget would have let it continue.
+        """
         return min(self.objects_left, self.bytes_left, self.steps_left) < 0
 
     def charge(self, size: int) -> None:
-        """Counts an object of `size` bytes before it is read. Raises TooMuchWork."""
+        """Deducts one object of `size` bytes from the budget, before the object is read. Raises
+        TooMuchWork.
+        """
         if size > OBJECT_BYTES_MAX:
             raise ObjectTooLarge
         self.objects_left -= 1
@@ -80,8 +85,8 @@ class ReadBudget:
 
 
 class ThreadBudget(ReadBudget):
-    """The budget of a read that runs in a thread; it also holds the parts of large objects that
-    workers have extracted for the read.
+    """The limit on the objects, bytes and loop iterations of a repository read that runs in a
+    thread. It also holds the parts of large objects that workers have extracted for the read.
     """
 
     __slots__ = ("excerpt_bytes", "excerpts")
@@ -92,21 +97,27 @@ class ThreadBudget(ReadBudget):
         self.excerpt_bytes = 0
 
     def extend(self) -> None:
-        """Raises this read's limits on objects, bytes and steps to those of a long read
-        (`LONG_READ`).
+        """Increases this read's limits on objects, bytes and loop iterations to the much higher
+        `LONG_READ` limits.
         """
         self.objects_left, self.bytes_left, self.steps_left = LONG_READ
 
     def abandon(self) -> None:
-        """Ends the read at its next step, because its caller has left."""
+        """Cancels the repository read that runs under this budget, at its next budget check,
+        because its caller no longer waits.
+        """
         self.stop = TooMuchWork
 
     def preempt(self) -> None:
-        """Makes the read's next step raise Preempted."""
+        """Interrupts the repository read that runs under this budget, by making its next budget
+        check raise Preempted.
+        """
         self.stop = Preempted
 
     def resume(self) -> None:
-        """Lets a preempted read start again."""
+        """Clears the interruption flag, so that a repository read that was preempted can be run
+        again.
+        """
         self.stop = None
 
 
@@ -117,7 +128,9 @@ current_budget: Callable[[], ReadBudget | None] = _budget.get
 
 
 def run_with_budget[Result](function: Callable[[], Result], budget: ReadBudget) -> Result:
-    """Calls `function` under a read budget. Raises TooMuchWork if it reads more."""
+    """Calls `function` with `budget` as the limit on how many objects and bytes it may read from
+    packs. Raises TooMuchWork if it reads more.
+    """
     token = _budget.set(budget)
     try:
         return function()
@@ -126,19 +139,23 @@ def run_with_budget[Result](function: Callable[[], Result], budget: ReadBudget) 
 
 
 def is_on_event_loop() -> bool:
-    """Returns whether the caller runs under the event loop's budget, and so must not block."""
+    """Returns whether the current repository read runs on the event loop, as its budget shows, and
+    so must not block.
+    """
     return type(_budget.get()) is ReadBudget
 
 
 def charge(size: int) -> None:
-    """Charges the budget, if any, for reading or scanning `size` bytes. Raises TooMuchWork."""
+    """Counts `size` bytes, read or scanned, against the work limit of the current repository read,
+    if it has one. Raises TooMuchWork.
+    """
     if (budget := _budget.get()) is not None:
         budget.charge(size)
 
 
 def spend(steps: float = 1) -> None:
-    """Charges the current read budget, if any, for loop iterations. A step is about ten
-    microseconds.
+    """Counts loop iterations against the work limit of the current repository read, if it has one.
+    A step is about ten microseconds.
 
     Raises TooMuchWork, also if the read's caller has left.
     """
@@ -149,23 +166,24 @@ def spend(steps: float = 1) -> None:
 
 
 def require_long_read() -> None:
-    """Raises TooMuchWork if the current read has only the small work budget of a short read. Call
-    it before a step that needs one.
+    """Raises TooMuchWork if the current repository read has a work limit of `SHORT_READ` (about 0.1
+    s) or less, so that it is retried with a higher one. Call it before a step that needs the
+    `LONG_READ` limits.
     """
     spend(SHORT_READ.steps + 1)
 
 
 def leave_event_loop() -> None:
-    """Raises TooMuchWork if it is called under the event loop's budget, so that the caller retries
-    the read elsewhere. Call it before a step that always takes long.
+    """Raises TooMuchWork if the current repository read runs on the event loop, so that the caller
+    retries it in a thread or a worker. Call it before a step that always takes long.
     """
     if is_on_event_loop():
         raise TooMuchWork
 
 
 def leave_to_worker() -> None:
-    """Raises TooMuchWork under any read budget, so that the read moves to a worker process. Call it
-    before a step that no budget could stop.
+    """Raises TooMuchWork if the current repository read has any work limit, so that the caller
+    retries it in a worker process, which has none. Call it before a step that no budget could stop.
     """
     if _budget.get() is not None:
         raise TooMuchWork

@@ -1,4 +1,4 @@
-"""A repository's objects, read as if it had some more packs."""
+"""Overlays extra packs on a repository's own, so that object lookups see both."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorepo.storage.packs.packfile import PackFile
 
 
 class StackedPacks(PackSet):
-    """A repository's pack set with more packs on top of it.
+    """A view of a repository's objects that also includes those of some extra packs.
 
     A lookup tries the set `below` first. That reuses the set's index of its packs, of which there
     may be hundreds.

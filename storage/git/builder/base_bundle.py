@@ -37,9 +37,9 @@ class Bundle(Struct):
 
 
 def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
-    """Describes a git bundle of the objects that `tips` reach in the repository's largest pack;
-    returns None unless that pack is self-contained and holds most of the repository
-    (`closed_pack`).
+    """Describes the git bundle to offer for clones (bundle-uri), made of the objects in the
+    repository's largest pack that `tips` reach. Returns None unless that pack is self-contained and
+    holds most of the repository (`closed_pack`).
 
     The names of its refs are made up, since branches move and the bundle stays the same: git keeps
     them as refs/bundles/base-1 and so on, and only uses them to tell what it has.

@@ -65,9 +65,9 @@ class SplitHistory:
         self.has_all = seen.issuperset(roots.commits) and set(wants.tags).issuperset(roots.tags)
 
     def part(self) -> PackPart | None:
-        """Selects the entries of the repository's large self-contained pack that a fetch's wants
-        reach, except perhaps tags and what only they reach. Returns None if that needs the table of
-        changes, which is not built yet.
+        """Selects the objects that a clone needs from the repository's main, self-contained pack:
+        those reachable from its wants. Tags, and what only they reach, may be left out. Returns
+        None if that needs the table of changes, which is not built yet.
         """
         part = PackPart(self._pack)
         part.is_base = True

@@ -56,9 +56,9 @@ class Copier:
         return self._part.pack.entry_table().offsets[number] + shift
 
     def copy(self) -> Iterator[int]:
-        """Copies the selected entries of a stored pack to the outgoing pack, and pauses to yield
-        the number of each entry that is skipped or whose delta base is not written. The caller then
-        writes it, and adds it to `skipped`.
+        """Copies the selected entries of a stored pack to the outgoing pack, and yields the number
+        of each entry that the caller must write instead. Those are the skipped entries, and the
+        deltas whose base is not written. The caller writes each one, and adds it to `skipped`.
         """
         if self._is_one_run():
             self._copy_whole_pack()

@@ -56,8 +56,8 @@ _BYTES_PER_PROBE: Final = 1024
 
 
 def probes_for(size: int, *, is_thorough: bool = False) -> int:
-    """Returns how often a fetch may search a delta base for matching bytes while it computes the
-    delta of an object of this size.
+    """Returns the maximum number of match lookups that the delta encoder may make for an object of
+    `size` bytes, which bounds the CPU time of a fetch.
     """
     return _PROBES_MIN + size * (_THOROUGH_FACTOR if is_thorough else 1) // _BYTES_PER_PROBE
 

@@ -47,8 +47,8 @@ class Encoder:
         self._substitutes: dict[Place, int] = {}  # for an unsent base, a written delta of it
 
     def shrink(self, place: Place, stored_bytes: int) -> bytes | None:
-        """Encodes the object at `place` as a delta against an earlier version of its file or
-        folder; returns None unless that is smaller than its stored pack entry.
+        """Tries to make an object smaller for a fetch by encoding it as a delta against an earlier
+        version at its path; returns None unless that takes less than `stored_bytes`.
         """
         if not (base := self._earlier(place)):
             return None

@@ -137,7 +137,9 @@ class BuildPack(Job[BuiltPack]):
 
 
 class ObjectInfos(Job[list[ObjectInfo | None]]):
-    """The job that returns the size and type of each object; None if no visible ref reaches it."""
+    """The worker job for git's `object-info` command, which returns each requested object's size
+    and type, or None if no visible ref reaches it.
+    """
 
     name = "object_info"
     oids: tuple[bytes, ...]

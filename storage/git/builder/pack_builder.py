@@ -72,7 +72,9 @@ def build_pack(
 
 
 def pack_options_for(request: FetchRequest, negotiation: Negotiation) -> PackOptions:
-    """Returns which kinds of delta the client can read."""
+    """Returns the options of a fetch's pack: whether it may be thin, and whether it may use
+    OFS_DELTAs.
+    """
     # A partial clone lacks some bases, and a selection knows which only for blob:none.
     is_thin = request.thin_pack and request.filter in (None, _NO_BLOBS) and bool(negotiation.common)
     return PackOptions(is_thin, request.ofs_delta)

@@ -74,8 +74,9 @@ class PackOutput:
             self._flush()
 
     def reference(self, base: bytes, position: int) -> tuple[int, bytes]:
-        """Returns the entry type (OFS_DELTA or REF_DELTA) and the encoded base reference for the
-        delta that is written next. `position` is the base's offset in this pack, or AT_CLIENT.
+        """Encodes how the next delta in the outgoing pack refers to its base, and returns
+        (OFS_DELTA or REF_DELTA, the encoded offset or id). `position` is the base's offset in this
+        pack, or AT_CLIENT.
         """
         self.depths[self.position] = self.depths.get(position, 0) + 1
         if position != AT_CLIENT and self.form.ofs_delta:

@@ -301,7 +301,8 @@ def check_wants(
     tips: Sequence[bytes],
     visible: VisibleObjects | None = None,
 ) -> None:
-    """Raises NotFound, in git's words, for a want that no tip reaches or that is missing.
+    """Raises NotFound, with git's own message, if an object that a fetch wants is missing or is not
+    reachable from the ref `tips`.
 
     `visible` lets it reuse an earlier walk from the same tips.
     """

@@ -65,8 +65,8 @@ class ReachabilityCheck:
             self._walked_s += time.monotonic() - began_at
 
     def is_confirmed(self, oid: bytes) -> bool:
-        """Returns whether cheap checks prove that the refs reach the object, without continuing the
-        walk through all trees.
+        """Returns whether cheap checks prove that an object is reachable from the repository's
+        refs; False means that only a full walk can decide.
         """
         if oid in self._near:
             if self._unread.pop(oid, False) is None:
@@ -150,8 +150,8 @@ class FindReached(Job[dict[bytes, bool]]):
     resumes: bool = False  # an earlier job has tried the tables
 
     def run(self, context: JobContext) -> dict[bytes, bool]:
-        """Maps each requested object to whether the refs reach it, and omits those that are
-        undecided at the time limit.
+        """Returns, for each requested object, whether it is reachable from the job's ref targets;
+        objects not checked within the time limit are omitted.
         """
         reached = ReachabilityCheck(context, context.repository.open(), self.values)
         is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed

@@ -101,8 +101,8 @@ class PackPart:
         return set(self.before.values())
 
     def mark(self, numbers: Collection[int], value: bool = True) -> None:
-        """Marks these entries as selected, or as unselected if `value` is false. They must have the
-        opposite state.
+        """Adds these pack entries to those that the fetch sends, or removes them if `value` is
+        false. They must have the opposite state.
         """
         marks = self.marks
         for number in numbers:
@@ -114,18 +114,20 @@ class PackPart:
         return runs_of(self.marks)
 
     def numbers(self) -> Iterator[int]:
-        """Yields the numbers of the selected entries in ascending order."""
+        """Yields, in ascending order, the numbers of the pack entries that the fetch sends."""
         return chain.from_iterable(starmap(range, self.runs()))
 
     def at_least(self, size: int) -> list[int]:
-        """Returns the numbers of the selected pack entries whose stored size is at least `size`
-        bytes, among those found in the pack's precomputed per-commit lists.
+        """Returns the numbers of the pack entries that are selected for a fetch and take at least
+        `size` bytes. It considers only those that were selected from the pack's table of changes.
         """
         offsets, ends, _, _ = self.pack.entry_table()
         return [n for n in self.before if ends[n] - offsets[n] >= size and self.marks[n]]
 
     def number_of(self, oid: bytes) -> int | None:
-        """Returns the number of an object's entry, selected or not."""
+        """Returns an object's entry number (its index in file order) in this pack, whether or not
+        the fetch sends it; None if the pack lacks it.
+        """
         offset = self.pack.find(oid)
         return None if offset is None else self.pack.number_at(offset)
 
@@ -138,8 +140,8 @@ class PackPart:
         return {oid for oid in oids if (n := self.number_of(oid)) is not None and self.marks[n]}
 
     def client_has(self, number: int) -> bool:
-        """Returns whether the fetching client is known to have the object of an unselected pack
-        entry, according to the pack's precomputed per-commit lists.
+        """Returns whether the fetching client is known to already have the object in the pack entry
+        `number`, which the fetch does not send. It consults only the pack's table of changes.
         """
         if self.changes is None or not self.common:
             return False
@@ -153,7 +155,8 @@ Place = tuple[PackPart, int]  # a selected entry, by its number
 
 
 class Selection:
-    """The entries that a fetch sends, and what is known of the client's objects.
+    """The set of objects that a fetch will send, as entries of stored packs, together with the
+    objects that the client is known to have.
 
     Attributes:
         parts: by pack, in the order of writing.
@@ -192,8 +195,8 @@ class Selection:
         return sum(part.count for part in self.parts.values())
 
     def place_of(self, oid: bytes, not_in: PackPart | None = None) -> Place | None:
-        """Returns the pack and entry number that are selected for an object, or None. `not_in` is a
-        part that is known to lack the object, which may save a lookup.
+        """Returns the stored pack and entry number from which the fetch sends an object; None if it
+        is not sent. `not_in` is a part that is known to lack the object, which may save a lookup.
         """
         place, part = self._listed.get(oid), self._largest
         if place or not part or part is not_in or (number := part.number_of(oid)) is None:
@@ -201,12 +204,12 @@ class Selection:
         return (part, number) if part.marks[number] else None
 
     def among(self, oids: Set[bytes]) -> set[bytes]:
-        """Returns those of these objects that are selected."""
+        """Returns those of `oids` that the fetch sends."""
         listed = self._listed.keys() & oids
         return listed.union(self._largest.among(oids)) if self._largest else listed
 
     def add(self, oids: Iterable[bytes]) -> None:
-        """Selects objects by id. Raises DamagedPack if one is missing.
+        """Adds objects, by id, to those that the fetch sends. Raises DamagedPack if one is missing.
 
         It prefers the earliest part: a later pack may have the object whole, as the base that
         completed a thin pack.
@@ -233,7 +236,7 @@ class Selection:
         self._listed.update(zip(numbers, zip(repeat(part), numbers.values()), strict=True))
 
     def remove(self, oids: Iterable[bytes]) -> None:
-        """Deselects objects."""
+        """Removes objects from those that the fetch sends."""
         for oid in oids:
             if place := self._listed.pop(oid, None) or self.place_of(oid):
                 place[0].mark(place[1:], False)
@@ -255,9 +258,9 @@ class Selection:
         )
 
     def earlier_versions(self, place: Place) -> Iterator[tuple[bytes, Place | None, int]]:
-        """Yields candidate delta bases for an entry: its earlier versions that are written before
-        it, and then one that is not sent. Each comes with its place, and with how many versions
-        earlier it is.
+        """Yields candidate delta bases for an object that a fetch sends: older versions at its path
+        that precede it in the outgoing pack, and last a version that is not sent. Each comes with
+        its place, and with how many versions earlier it is.
         """
         own, own_number = part, number = place
         seen: set[bytes] = set()

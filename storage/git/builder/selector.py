@@ -43,7 +43,7 @@ def select_objects(
     tips: Sequence[bytes] = (),
     uses_tables: bool = True,
 ) -> Selection:
-    """Selects what a fetch must send.
+    """Computes the set of objects that a negotiated fetch must send.
 
     `tags` are (tag object, peeled) for `include-tag`, and `count` hears of progress. A clone may
     get a little more than it wants, if the visible `tips` reach that. Without `uses_tables`, only

@@ -29,10 +29,9 @@ class ShallowPlan:
 
 
 def client_shallow(reader: CommitReader, request: FetchRequest) -> tuple[bytes, ...]:
-    """Returns the client's shallow commits that this repository holds; others cannot matter to a
-    walk.
+    """Returns the commits in the request's `shallow` lines that exist in this repository.
 
-    Raises InvalidArgument when one of them is no commit.
+    The others cannot affect a walk. Raises InvalidArgument if one is not a commit.
     """
     known = []
     for oid in request.client_shallow:

@@ -1,4 +1,5 @@
-"""Builds the pack of a small fetch in the serving process.
+"""Builds the pack of a small fetch directly in the edge or front, which avoids a round trip to a
+worker process.
 
 Most fetches bring a commit or two. Their pack takes a millisecond to build, and a round trip to a
 worker takes two. This module gives up when a pack is not open or the fetch turns out larger

@@ -89,8 +89,8 @@ def commits_adding_large_files(
 
 
 def prefer_deltas(selection: Selection, parts: Sequence[PackPart]) -> None:
-    """Shrinks a fetch: where an object is selected whole from one pack, and a later pack of `parts`
-    stores it as a delta, selects that delta instead.
+    """Makes a fetch smaller by sending an object as a delta from a newer stored pack, instead of
+    whole from an older one, where `parts` have both copies.
 
     A merged pack has the newest version of each file whole. The next merged pack has it too, as a
     delta of a later version. With that copy an answer has each file whole only once.

@@ -53,12 +53,15 @@ class TreeSelection:
         self._descend(trees, self.known, self.chosen)
 
     def select_all(self, trees: Iterable[bytes]) -> None:
-        """Selects these trees and everything below them."""
+        """Adds these trees, and all trees and blobs below them, to the objects that the fetch
+        sends.
+        """
         self._descend(trees, self.chosen, self.known)
 
     def select_to_depth(self, roots: Iterable[tuple[bytes, int]], depth_max: int) -> None:
-        """Selects the objects below `roots`, given as (tree, its depth), whose depth is less than
-        `depth_max`. It reads a tree again if it finds it nearer to a root.
+        """Selects the trees and blobs that a `tree:<depth_max>` partial clone filter keeps,
+        starting from `roots`, which are (tree id, depth) pairs. It reads a tree again if it finds
+        it nearer to a root.
         """
         depths: dict[bytes, int] = {}
         for root in roots:
@@ -94,9 +97,9 @@ class TreeSelection:
             self._count(len(self.chosen))
 
     def deselect_moved(self, client_trees: Sequence[bytes], kept: set[bytes]) -> None:
-        """Deselects the objects, except `kept`, that the client already has at any path of its root
-        trees `client_trees`, such as moved files. It reads them only if many chosen bytes have no
-        previous version.
+        """Removes from a fetch the objects that the client already has anywhere in its root trees
+        `client_trees`, such as moved files; the objects in `kept` stay. It reads them only if many
+        chosen bytes have no previous version.
         """
         located = map(self._reader.objects.located, self.chosen.difference(self.earlier, kept))
         sums = accumulate(pack.end_of(offset) - offset for pack, offset in located)

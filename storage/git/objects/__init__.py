@@ -1,1 +1,1 @@
-"""The contents of trees, deltas and pack entries."""
+"""Parses and encodes the binary formats of git trees, deltas and pack entries."""

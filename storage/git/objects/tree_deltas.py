@@ -1,4 +1,5 @@
-"""Finds the entries of a tree that a delta replaces.
+"""Finds which entries of a git tree differ from its delta base, from the delta's instructions and
+without parsing the whole tree.
 
 A delta usually changes a few ids in a folder of hundreds, so callers need to read only those
 entries. `storage/verify/fsck.py` decides whether an entry is valid.
@@ -44,7 +45,9 @@ class Outline(NamedTuple):
 
 
 class TreeEnds:
-    """Caches the end offsets of each tree's entries. Versions with the same layout share them."""
+    """Caches, for each git tree object, the byte offsets at which its entries end. Versions with
+    the same layout share them.
+    """
 
     def __init__(self) -> None:
         self._ends: dict[TreeName, Sequence[int]] = {}

@@ -23,14 +23,15 @@ _MODE_END = re.compile(rb"[0-7](?: |\Z)")
 
 @functools.cache
 def named_entry_pattern(hash_bytes: int) -> re.Pattern[bytes]:
-    """Matches one tree entry: (mode, name, raw id). `findall` parses a whole tree at C speed."""
+    """Returns a regular expression that matches one tree entry, with the groups (mode, name, raw
+    id). `findall` parses a whole tree at C speed.
+    """
     return re.compile(rb"([0-7]+) ([^\0]+)\0(.{%d})" % hash_bytes, re.DOTALL)
 
 
 def version_kind(mode: bytes) -> int:
-    """Returns the object type for a mode, but 0 for a symbolic link.
-
-    So a file that replaces a link does not count as a new version of it.
+    """Returns the object type for a tree entry's mode, or 0 for a symbolic link, so that a file
+    that replaces a link does not count as a new version of it.
     """
     return 0 if mode == b"120000" else KIND_OF[mode]
 
@@ -74,7 +75,9 @@ class TreeEntries:
         self._last: dict[bytes, bytes] = {}
 
     def read(self, tree: bytes) -> list[Entry]:
-        """Returns all entries in their order. Raises NotFound."""
+        """Returns the (mode, name, id) entries of the tree with this id, in their stored order.
+        Raises NotFound.
+        """
         return self._findall(self._content(tree))
 
     def compared(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:

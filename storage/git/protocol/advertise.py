@@ -130,8 +130,10 @@ def with_haves(advertisement: bytes, commits: Iterable[bytes]) -> bytes:
 
 
 def advertise_new_repository(version: int = 0, client: PushClient = "any") -> bytes:
-    """Advertises a repository that the push will create. git creates it in its own object format,
-    and other clients with SHA-1."""
+    """Returns receive-pack's ref advertisement for a repository that does not exist yet, and that
+    the push will create. A push by git creates it in the client's object format, and one by any
+    other client with SHA-1.
+    """
     view = RefsView(head=None, detached_head=None, refs=(), object_format=ObjectFormat.SHA1)
     if client == "any":
         return advertise_receive_pack(view, version)

@@ -35,7 +35,9 @@ class BundleHeaderParser:
         self.head_id: bytes | None = None  # raw id, when the bundle has HEAD
 
     def feed(self, data: bytes) -> bytes:
-        """Takes the next piece; returns the part of it that belongs to the pack."""
+        """Parses the next chunk of a git bundle, and returns the bytes of it that follow the header
+        and so belong to the pack.
+        """
         if self.finished:
             return data
         self._buffer += data

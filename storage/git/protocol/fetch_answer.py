@@ -132,7 +132,8 @@ def refusal(message: str) -> bytes:
 
 
 def request_error(request: FetchRequest, message: str) -> bytes:
-    """Encodes an error before the answer began, which git prints as `remote error: <message>`.
+    """Encodes an error for a fetch whose response has not started yet, which git prints as
+    `remote error: <message>`.
 
     It is an `ERR` packet, or side-band 3 if the client asked for `sideband-all`.
     """

@@ -15,7 +15,9 @@ INFINITE_DEPTH = 0x7FFFFFFF
 
 
 class MultiAck(enum.Enum):
-    """How a v0 client wants its `have` lines acknowledged."""
+    """The `multi_ack` mode of a protocol v0 fetch, which decides how the server acknowledges `have`
+    lines.
+    """
 
     NONE = "none"
     CONTINUE = "multi_ack"

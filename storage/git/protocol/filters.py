@@ -46,7 +46,7 @@ class ObjectFilter:
         )
 
     def types_kept(self) -> set[int]:
-        """Returns the types of which it may keep some objects."""
+        """Returns the git object types that this partial clone filter does not exclude entirely."""
         kinds = {COMMIT, TAG} if self.tree_depth == 0 else {COMMIT, TAG, TREE, BLOB}
         if self.blob_bytes_limit == 0:
             kinds.discard(BLOB)

@@ -19,7 +19,9 @@ class PackEnd:
         self._tail = b""  # not hashed yet, because the trailer may begin anywhere in it
 
     def feed(self, piece: bytes) -> None:
-        """Takes the next bytes of the stream."""
+        """Consumes the next chunk of the stream in which the pack's trailing checksum is
+        searched.
+        """
         held = self._tail + piece
         self._hasher.update(memoryview(held)[: -self._tail_bytes_max])
         self._tail = held[-self._tail_bytes_max :]

@@ -69,7 +69,9 @@ class PktLineReader:
 
     @property
     def is_at_pack(self) -> bool:
-        """Whether a pack begins where the next packet would."""
+        """Whether the unparsed input starts like a raw pack (`PACK`) rather than like a
+        pkt-line.
+        """
         return self._buffer.startswith(b"P", self._position)
 
     def feed(self, data: bytes) -> None:

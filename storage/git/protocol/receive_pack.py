@@ -77,7 +77,9 @@ class Ng:
 
 @dataclass(frozen=True)
 class Unknown:
-    """The push status of a ref that may have changed, or may yet. It gets no line in the report."""
+    """The push status of a ref whose outcome is unknown: the update may have been applied, or may
+    still be. It gets no line in the report.
+    """
 
 
 RefStatus = Ok | Ng | Unknown
@@ -237,7 +239,8 @@ class ReceivePackParser:
 
 
 def report_status(report: PushReport, capabilities: PushCapabilities) -> bytes:
-    """Encodes the end of a push's answer: the report, framed if the client has a side-band.
+    """Encodes the `report-status` that ends the response to a push, in side-band frames if the
+    client supports them.
 
     Versions 1 and 2 of the report differ in option lines only, for refs that the server stored
     under other names than commanded, which does not happen here.

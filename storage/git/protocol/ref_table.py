@@ -1,4 +1,5 @@
-"""All refs of a repository at one revision, in the form in which they are sent.
+"""Holds all refs of a repository at one revision as pre-encoded `ls-refs` lines, ready to send to
+clients.
 
 The refs lie in sorted blocks of about `_BLOCK_ROWS`, each encoded once as the lines of `ls-refs`.
 The table of the next revision shares every block in which nothing changed. So the first read after
@@ -96,7 +97,7 @@ class RefBlock:
 
     @property
     def stored(self) -> bytes:
-        """This run of refs as `ls-refs` lines with peeled tags, as the constructor takes them."""
+        """The refs of this block as encoded `ls-refs` lines, including peeled tags."""
         return self._forms[ListingFormat.PEELED]
 
     def rows(self) -> list[RefRow]:
@@ -115,8 +116,8 @@ class RefBlock:
         return rows
 
     def counted_rows(self) -> list[RefRow]:
-        """Parses this run of ref lines into (name, id, peeled id) tuples, and charges the read's
-        work budget, so that a scan of many refs can be interrupted.
+        """Returns this block's refs as (name, id, peeled id) tuples, and counts the parsing against
+        the current request's work limit, so that a scan of many refs can be interrupted.
         """
         spend(self.count / _ROWS_PER_STEP)
         return self.rows()
@@ -149,8 +150,8 @@ class RefBlock:
         return start, end + 1 if end >= 0 and line.partition(_PEELED)[0] == name else start
 
     def patched(self, changes: _Changes) -> list[RefBlock]:
-        """Applies ref updates and deletions to this run of refs, and returns the runs that replace
-        it.
+        """Applies ref updates and deletions to this block of sorted refs, and returns the zero or
+        more blocks that replace it.
         """
         if len(changes) > _SEARCHES_MAX or self.count + len(changes) > 2 * _BLOCK_ROWS:
             return _merged(self.rows(), changes, self.width)
@@ -167,8 +168,8 @@ class RefBlock:
         return [block]
 
     def part(self, start: int, end: int) -> RefBlock:
-        """Returns the ref lines between two byte offsets as a run of their own. The range must not
-        be empty.
+        """Returns a new block with only the refs whose encoded lines lie between two byte offsets
+        of this one. The range must not be empty.
         """
         lines = self._forms[ListingFormat.PEELED]
         if end - start == len(lines):
@@ -185,7 +186,7 @@ class RefBlock:
 
     @property
     def tips(self) -> tuple[bytes, ...]:
-        """The distinct object ids that the refs of this run point to."""
+        """The distinct object ids that the refs in this block point to."""
         if self._tips is None:
             self._tips = tuple(dict.fromkeys(oid for _, oid, _ in self.rows()))
         return self._tips
@@ -212,7 +213,7 @@ class RefTable(Sequence[RefRow]):
 
     @classmethod
     def of(cls, rows: Sequence[RefRow], object_format: ObjectFormat) -> RefTable:
-        """Builds a table from rows that are sorted by name."""
+        """Builds a ref table from (name, id, peeled id) tuples that are sorted by name."""
         if isinstance(rows, RefTable):
             return rows
         return cls(_blocks(rows, object_format.hash_bytes), object_format)
@@ -246,14 +247,14 @@ class RefTable(Sequence[RefRow]):
         return RefTable(kept, self.object_format)
 
     def find(self, name: bytes) -> RefRow | None:
-        """Returns the row of a ref by its full name."""
+        """Returns (name, id, peeled id) of the ref with this full name, or None."""
         # No ref name has a zero byte.
         found = next(self._cut(self._place(name), self._place(name + b"\0")), None)
         return None if found is None else found.rows()[0]
 
     def block_of(self, name: bytes) -> int:
-        """Returns the index of the only sorted run of refs (`RefBlock`) that can contain this name;
-        -1 if it sorts before all refs.
+        """Returns the index of the block (a sorted slice of the table's refs) in which the ref
+        `name` belongs; -1 if it sorts before all refs.
         """
         return bisect_right(self._firsts, name) - 1
 
@@ -309,7 +310,7 @@ class RefTable(Sequence[RefRow]):
         return dict.fromkeys(chain.from_iterable(block.tips for block in self.blocks))
 
     def tags(self) -> Iterator[RefRow]:
-        """Yields the rows of annotated tags."""
+        """Yields (name, id, peeled id) for each annotated tag."""
         return chain.from_iterable(block.tags for block in self.blocks)
 
     def __len__(self) -> int:

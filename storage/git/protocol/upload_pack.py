@@ -30,7 +30,9 @@ _REF_RULES = (
 
 
 def ls_refs(request: LsRefsRequest, view: RefsView) -> list[bytes]:
-    """Returns the answer to `ls-refs` in pieces, most of which the table of refs already holds."""
+    """Returns the response to the `ls-refs` command as a list of byte chunks. The ref table has
+    most of them already encoded.
+    """
     prefixes = request.prefixes
     packets: list[bytes] = []
     if not prefixes or b"HEAD".startswith(prefixes):
@@ -82,7 +84,9 @@ def resolve_wanted_refs(
 
 
 def full_names(name: bytes) -> set[bytes]:
-    """Returns the refs that an abbreviated name may mean."""
+    """Returns the full ref names that a short name can stand for, such as `refs/heads/main` for
+    `main`.
+    """
     return {rule % name for rule in _REF_RULES}
 
 

@@ -1,4 +1,5 @@
-"""Verifies an OpenPGP signature that is older than its key's self-signatures.
+"""Verifies an OpenPGP signature that was made before its key was last self-signed, as happens when
+the key's expiry is extended.
 
 gpg replaces a self-signature when a key is extended, and Sequoia needs one from before the
 signature. Like gpg, this module uses the key's current self-signatures instead. Sequoia decides

@@ -179,7 +179,9 @@ def revoked_keys(certificate: bytes) -> list[str]:
 
 
 def with_revocations(certificate: bytes, later: bytes) -> bytes:
-    """Returns an OpenPGP key with the revocations that another export has for it or its subkeys."""
+    """Returns the OpenPGP key `certificate` with the revocations from `later`, another export of
+    the same key, added for it and its subkeys.
+    """
     pgp, revocations, packets = _sequoia(), _revocations(later), []
     for packet in pgp.packet.PacketPile.from_bytes(certificate):
         packets += [bytes(packet), *revocations.get((packet.key_id or "").upper(), ())]
@@ -208,8 +210,9 @@ def _type_of(packet: Any) -> Any:
 
 
 def validity_of(certificate: bytes) -> tuple[float, str]:
-    """Returns the Unix time until which an OpenPGP key can sign, given its expiry and revocations,
-    and a message with the cause and the fix if it cannot sign now.
+    """Returns (the Unix time until which an OpenPGP key can sign, an error message if it cannot
+    sign now). It takes expiry and revocations into account, and the message has the cause and the
+    fix.
     """
     pgp, revoked = _sequoia(), revoked_keys(certificate)
     primary, ends = _expiries(certificate)
@@ -290,7 +293,9 @@ def _self_signatures(certificate: bytes) -> list[tuple[Any, str | None, Any]]:
 
 
 def public_key_of(private_key: bytes) -> str:
-    """Returns the public key as gpg or ssh-keygen exports it. Raises ValueError."""
+    """Returns the public half of an OpenPGP or SSH private key, in the text form that gpg or
+    ssh-keygen exports. Raises ValueError.
+    """
     if is_openpgp(private_key):
         try:
             return str(_sequoia().Tsk.from_bytes(private_key).extract_certificate())
@@ -371,8 +376,8 @@ def _verifies_openpgp(payload: bytes, signature: bytes, certificate: bytes) -> b
 
 
 def unsupported_form(signature: bytes) -> str:
-    """Returns why a signature is refused whatever its key, such as for OpenPGP's text mode, or "".
-    The signature must be one that `signer_of` has accepted.
+    """Returns why a commit or tag signature's format is not supported, such as OpenPGP's text mode,
+    or "" if it is supported. The signature must be one that `signer_of` has accepted.
     """
     if not signature.startswith(b"-----BEGIN PGP"):
         is_certified = b"-cert-v01@openssh.com" in _ssh_key_in(signature)[:64]

@@ -219,8 +219,9 @@ def commit_graphs(objects: PackSet) -> list[CommitGraph]:
 
 
 def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
-    """Builds in memory the commit graphs of the packs that `objects` has in addition to those of
-    `stored`. It writes no files for them, because they belong to no repository yet.
+    """Builds in-memory commit graphs for new packs that are not stored yet: those that are in
+    `objects` but not in `stored`. It writes no files for them, because they belong to no repository
+    yet.
     """
     found = {pack: scan_commits(objects, pack) for pack in objects.packs[len(stored.packs) :]}
     _assign_generations(list(found.values()), [graph.get for graph in commit_graphs(stored)])
@@ -238,8 +239,8 @@ def has_commit_graphs(objects: PackSet) -> bool:
 
 
 def are_graphs_nearly_cached(objects: PackSet) -> bool:
-    """Returns whether the commit graphs of all packs load in about a millisecond, because nearly
-    all are in memory.
+    """Returns whether so few commit graphs are missing from memory that loading them takes only
+    about a millisecond.
     """
     missing = [pack for pack in objects.packs if pack not in _graphs]
     return sum(pack.object_count for pack in missing) <= _SCANNED_AT_ONCE_MAX
@@ -345,7 +346,8 @@ def _keep(pack: PackFile, graph: CommitGraph) -> None:
 
 
 def verify_source_packs(objects: PackSet, packs: Sequence[PackFile]) -> bool:
-    """Verifies the checksums of `packs`, and of all packs without a stored commit graph.
+    """Returns whether the packs from which commit graphs are computed have valid checksums:
+    `packs`, and all other packs without a stored commit graph.
 
     The latter may hold the parents of the commits in `packs`.
     """
@@ -380,7 +382,8 @@ def scan_commits(
 
 
 def read_commit(objects: PackSet, oid: bytes) -> Commit:
-    """Reads one commit of any size without the graph, so its generation is 0.
+    """Reads and parses a commit of any size directly from its pack, bypassing the commit graph, so
+    its generation number is 0.
 
     Raises NotFound, CorruptPack, TooMuchWork.
     """
@@ -403,7 +406,9 @@ def _read_large(objects: PackSet, oid: bytes) -> Commit:
 
 
 class ParseCommit(Excerpt[Commit]):
-    """The job that parses a commit whose headers are too long for the edge."""
+    """The worker job that parses a commit whose headers are too large to parse in the edge
+    process.
+    """
 
     def of(self, kind: int, content: bytes) -> Commit:
         """Parses a commit's content; raises LimitExceeded if it has too many parents."""

@@ -68,7 +68,9 @@ class WalkRoots:
 
 
 def tree_entry_pattern(hash_bytes: int) -> re.Pattern[bytes]:
-    """Matches one tree entry: (mode, raw id). `findall` parses a whole tree at C speed."""
+    """Returns a regular expression that matches one tree entry, with the groups (mode, raw id).
+    `findall` parses a whole tree at C speed.
+    """
     return re.compile(rb"([0-7]+) [^\0]+\0(.{%d})" % hash_bytes, re.DOTALL)
 
 
@@ -98,13 +100,15 @@ class CommitReader:
         return commit
 
     def parents(self, oid: bytes, grafts: Container[bytes]) -> tuple[bytes, ...]:
-        """Returns the parents of a commit; none when it is in `grafts`, where a shallow history
-        ends.
+        """Returns the parents of a commit, or none if it is in `grafts`, the boundary commits of a
+        shallow history.
         """
         return () if oid in grafts else self.get(oid).parents
 
     def roots(self, oids: Iterable[bytes]) -> WalkRoots:
-        """Groups objects and their tags' targets by type. Raises NotFound for a missing one."""
+        """Peels the tags among `oids`, and returns the objects grouped by type as the starting
+        points of a history walk. Raises NotFound for a missing one.
+        """
         found = WalkRoots()
         lists = {COMMIT: found.commits, TREE: found.trees, BLOB: found.blobs, TAG: found.tags}
         kinds = self._cache.kinds

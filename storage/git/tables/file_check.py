@@ -59,7 +59,9 @@ class FileCheck:
         self._crc32 = 0
 
     def advance(self, bytes_max: float) -> int:
-        """Reads about `bytes_max` more bytes, and returns their number. Blocks; raises OSError."""
+        """Reads and hashes about `bytes_max` more bytes of the file that is being verified, and
+        returns how many it read. Blocks; raises OSError.
+        """
         before = self._offset
         try:
             with self._file.path.open("rb", buffering=0) as file:

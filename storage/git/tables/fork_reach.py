@@ -38,7 +38,9 @@ type Epoch = tuple[int, int, int, tuple[bytes, ...]]
 
 
 class RefValues(Struct):
-    """The object ids that a fork's refs have or had. Within one `epoch` the list only grows."""
+    """The object ids that a fork's refs point to or once pointed to, from which reachability is
+    computed. Within one `epoch` the list only grows.
+    """
 
     epoch: Epoch
     oids: list[bytes]
@@ -70,7 +72,9 @@ class ReachabilityWalk:
         self._steps_until_marking = _STEPS_PER_MARKING
 
     def size(self) -> int:
-        """Estimates the memory that the walk holds, in units of one object that it has found."""
+        """Estimates the walk's memory use, expressed as a number of visited objects, for limiting
+        the size of a cache.
+        """
         return len(self.found) + len(self._marks) // _MARKS_PER_OBJECT
 
     def add(self, oids: Iterable[bytes]) -> None:
@@ -201,8 +205,8 @@ _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_
 
 
 def cached_walk(context: JobContext, values: RefValues) -> ReachabilityWalk:
-    """Returns this worker's cached reachability walk for the repository, with the ref targets in
-    `values` added.
+    """Returns this worker's cached, resumable walk over a fork's reachable objects, after adding
+    the ref targets in `values` as starting points.
     """
     key = (context.repository.key, values.epoch)
     reach = _walks.pop(key, None) or ReachabilityWalk()

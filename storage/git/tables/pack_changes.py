@@ -75,14 +75,16 @@ class ChangeTables:
 
 
 def path_hash(path: bytes) -> int:
-    """Returns the CRC-32 under which a pack's per-commit lists of changed paths record a path. Two
-    paths may have the same hash.
+    """Returns the CRC-32 of a file path, the form in which the index of each commit's changed paths
+    stores it. Two paths may have the same hash.
     """
     return zlib.crc32(path)
 
 
 def runs_of(marks: bytearray, low: int = 0) -> Iterator[tuple[int, int]]:
-    """Yields (start, stop) for each run of 1 bytes in `marks`, from index `low` on."""
+    """Yields (start, stop) for each run of consecutive bytes equal to 1 in `marks`, from index
+    `low` on.
+    """
     find = marks.find
     while (start := find(1, low)) >= 0:
         if (low := find(0, start)) < 0:
@@ -127,8 +129,8 @@ class PackChanges:
         self.is_closed = bytes(self._complete).count(0) == 0 and inside == graph.parent_count()
 
     def rank(self, oid: bytes) -> int | None:
-        """Returns a commit's rank, its index in an order with parents first; None if it is not in
-        the pack.
+        """Returns a commit's rank: its index among the pack's commits in topological order, parents
+        first; None if it is not in the pack.
         """
         position = self.graph.position(oid)
         return None if position is None else self.ranks[position]
@@ -146,9 +148,9 @@ class PackChanges:
         return bool(self._complete[rank])
 
     def changed(self, ranks: Iterable[int]) -> dict[int, int]:
-        """Maps the pack entry numbers of some commits (`ranks` are topological indexes), and of the
-        objects that they changed, to the number of the previous object at the same path, or to
-        NOTHING.
+        """Maps each object that some commits introduced to the version that it replaced at its
+        path, or to NOTHING; the commits are given by topological index, and objects as pack entry
+        numbers. The commits' own entries are included.
         """
         found: dict[int, int] = {}
         starts, entries, earlier = self._starts, self._entries, self._earlier
@@ -208,23 +210,26 @@ class PackChanges:
         return marks
 
     def not_introduced_by(self, numbers: Iterable[int], marks: bytearray) -> list[int]:
-        """Returns those of the pack entries `numbers` whose object was introduced by a commit that
-        is not flagged in `marks`, which has a byte per commit. The entries must come from
-        `changed`.
+        """Filters out the pack entries whose objects were introduced by a flagged commit, and
+        returns the rest of `numbers`; `marks` has one flag byte per commit. The entries must come
+        from `changed`.
         """
         first = self._first
         return [number for number in numbers if not marks[first[number]]]
 
     def entries_of(self, marks: bytearray, low: int = 0) -> Iterator[int]:
-        """Yields the pack entry numbers of the commits flagged in `marks`, from the topological
-        index `low` on, and of all objects that they changed. An entry may come more than once.
+        """Yields the pack entry numbers of the flagged commits and of the trees and blobs that they
+        changed; `marks` has one flag byte per commit, and those before index `low` are ignored. An
+        entry may come more than once.
         """
         entries, starts = self._entries, self._starts
         return chain.from_iterable(entries[starts[a] : starts[b]] for a, b in runs_of(marks, low))
 
     def number_at(self, offset: int) -> int:
-        """Returns the number of the entry at an offset. Unlike `PackFile.number_at`, it need not
-        first sort the offsets of a pack without `.entries`."""
+        """Returns the entry number (the index in file order) of the pack entry that starts at this
+        byte offset. Unlike `PackFile.number_at`, it need not first sort the offsets of a pack
+        without `.entries`.
+        """
         return bisect_left(self.offsets, offset)
 
     def may_change(self, rank: int, hashes: frozenset[int]) -> bool:
@@ -235,8 +240,9 @@ class PackChanges:
         return ANY_PATH in paths or not hashes.isdisjoint(paths)
 
     def last_rank_changing(self, hashes: Set[int], low: int, high: int) -> int:
-        """Returns the highest topological index from `low` to `high` whose commit may change a path
-        with one of these hashes, or else `low - 1`. It does not look for ANY_PATH.
+        """Finds the last commit in the topological index range `low` to `high` that may have
+        changed one of the paths with these hashes, and returns its index, or `low - 1` if there is
+        none. It does not look for ANY_PATH.
         """
         starts = self._path_starts
         start, end = starts[low], starts[high + 1]
@@ -261,22 +267,22 @@ class PackChanges:
         return (place - table) // _NUMBER_BYTES
 
     def changing(self, rank: int, hashes: Set[int]) -> Set[int]:
-        """Returns those path hashes at which the commit with the topological index `rank` may
-        differ from its first parent.
+        """Returns those of `hashes` (hashes of file paths) whose paths a commit may have changed
+        relative to its first parent; `rank` is the commit's topological index.
         """
         paths = self._paths[self._path_starts[rank] : self._path_starts[rank + 1]]
         return hashes if ANY_PATH in paths else set(filter(hashes.__contains__, paths))
 
     def ranks_changing(self, value: int) -> Iterator[int]:
-        """Yields the topological indexes of the pack's commits that change a path whose hash is
-        `value`, which may be ANY_PATH.
+        """Yields the topological index of each commit in the pack that changed a file path whose
+        hash is `value`. With ANY_PATH, it yields the commits that changed too many paths to list.
         """
         for place in self._places(value, self._hashes, 0, len(self._paths)):
             yield bisect_right(self._path_starts, place) - 1
 
     def first(self, number: int) -> int:
-        """Returns the rank (topological index) of a commit that introduced the object with this
-        entry number, or NOTHING.
+        """Returns the topological index of a commit that introduced the object in the pack entry
+        `number`, or the sentinel NOTHING.
         """
         return self._first[number]
 
@@ -301,9 +307,10 @@ class PackChanges:
         return len(list(islice(self.introduced_by(number, rank), 2))) == 1
 
     def follow_linear_run(self, rank: int, floor: int, length_max: int) -> tuple[int, int]:
-        """Follows parents back from the commit at the topological index `rank`, while their indexes
-        are above `floor`, and stops at a merge. Returns the last rank, and the number of commits
-        from `rank` to there.
+        """Walks back through a merge-free stretch of history from the commit at the topological
+        index `rank`, and returns (the index of the last commit, the number of commits). It stops at
+        a merge, at `length_max` commits, or before an index of `floor` or less. The count includes
+        both ends.
         """
         parents, merges = self._parents, self._extras
         for length in range(1, length_max):
@@ -333,8 +340,8 @@ class PackChanges:
         return int(self._entries[self._starts[rank]])
 
     def before(self, rank: int, number: int) -> int:
-        """Returns the pack entry number of the old version that the commit at the topological index
-        `rank` replaced with the object `number`.
+        """Returns the previous version of a tree or blob that a commit changed; both versions are
+        pack entry numbers, and `rank` is the commit's topological index.
 
         NOTHING if it replaced nothing, or if the table cannot tell. An object is listed once, with
         its predecessor at one path, even if the commit has put it or its folder at several paths.

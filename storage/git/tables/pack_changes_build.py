@@ -40,8 +40,8 @@ _PATHS_MAX = 512  # of one commit, as in the changed-path filters of git
 def write_pack_changes(
     objects: PackSet, pack: PackFile, progress: Callable[[str], None] = lambda text: None
 ) -> None:
-    """Builds the tables of what each commit of a pack changed, and stores them if the checksums of
-    the packs that it read are correct.
+    """Builds and stores the derived file that lists which objects each commit of a pack changed. It
+    stores nothing unless the packs that it read have correct checksums.
     """
     tables = _Builder(objects, pack).build(progress)
     if verify_source_packs(objects, [pack]):

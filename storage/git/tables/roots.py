@@ -30,8 +30,8 @@ _roots: WeakKeyDictionary[PackFile, PackRoots] = WeakKeyDictionary()
 
 
 def has_roots(pack: PackFile) -> bool:
-    """Returns whether a pack's roots, the objects that no other object in it refers to, are cached
-    or stored, and need no computing.
+    """Returns whether the list of a pack's roots (the objects that nothing else in it refers to) is
+    already in memory or on disk.
     """
     return pack in _roots or has_derived(pack, ROOTS_KIND)
 
@@ -59,8 +59,8 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
 
 
 def merged_roots(packs: PackSet) -> PackRoots:
-    """Computes which objects no other object refers to in the pack that results from merging these
-    packs. A large closed pack is not read again.
+    """Returns the roots of the pack that merging `packs` would produce: the objects that no other
+    object in it refers to. A large closed pack is not read again.
     """
     largest = max(packs.packs, key=lambda pack: pack.object_count)
     known = pack_roots(packs, largest)
