@@ -1,6 +1,6 @@
 """Decides whether a failed request was certainly not applied. Client, edge and core all use it.
 
-Each of them repeats a request under one request id, and a refusal speaks only for the attempt that
+Each of them retries a request under one request id, and a refusal applies only to the attempt that
 it answers (cluster/DESIGN.md, invariant 8). The client imports this module, so it must import
 nothing else of the project.
 

@@ -277,7 +277,7 @@ class OutcomeUnknown(QuorepoError):
     reason = "OUTCOME_UNKNOWN"
 
 
-# What a file operation says of a disk that must not be trusted any more.
+# The errors of a file operation after which the disk must no longer be trusted.
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 # A read met a bad sector, or a wrong checksum of the file system. 117 is Linux's EUCLEAN.
 BAD_BLOCK = frozenset({errno.EIO, errno.EBADMSG, errno.EILSEQ, errno.ENODATA, 117})
@@ -294,7 +294,7 @@ class FatalError(BaseException):
     """
 
     EXIT_BUG: ClassVar[int] = 70
-    EXIT_NO_SPACE: ClassVar[int] = 73  # started again until the disk has space
+    EXIT_NO_SPACE: ClassVar[int] = 73  # restarted until the disk has space
     EXIT_IO_ERROR: ClassVar[int] = 74
     EXIT_WRONG_DISK: ClassVar[int] = 76  # on record; the next start takes part in nothing
     EXIT_CONFIG: ClassVar[int] = 78

@@ -64,7 +64,7 @@ INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoE
 _NICE: Final = 10
 # Without a job, before a worker gives memory back. Waking up also shows that it does not hang.
 _IDLE_S: Final = 5.0
-_RELEASE_AFTER_CPU_S: Final = 0.05  # shorter work has left little, and a release takes time too
+_RELEASE_AFTER_CPU_S: Final = 0.05  # shorter work leaves little, and a release takes time too
 
 logger = logging.getLogger(__name__)
 
@@ -112,8 +112,9 @@ def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> in
 
 
 def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Yields each order with its job. Closes removed packs between jobs and while idle, and
-    gives memory back when it becomes idle."""
+    """Yields each request from the pool with its job. Closes removed packs between jobs and while
+    idle, and gives memory back when it becomes idle.
+    """
     check_at = time.monotonic() + REMOVED_PACKS_S
     released_cpu_s = time.process_time()
     while True:
@@ -145,7 +146,7 @@ def _answer(
     answers: IO[bytes],
     slots: MemorySlots | None = None,
 ) -> Finished | Failed:
-    """Does one job; returns the frame to send."""
+    """Runs one job; returns the frame to send."""
     name = "unknown"
 
     def progress(message: str) -> None:
@@ -183,7 +184,7 @@ def _unexpected(job: str, error: BaseException) -> Failed:
     """The frame for an exception that no job should let through."""
     logger.error("job failed", exc_info=error, extra={"fields": {"job": job}})
     if type(error).__name__ == "PanicException" and job == "ingest":
-        # pyo3's, derived from BaseException: native code gave up on what the pack holds.
+        # pyo3's, derived from BaseException: native code panicked on the pack's content.
         return _error_frame(CorruptPack("pack is corrupted (its deltas cannot be decoded)"))
     return Failed(
         INTERNAL_ERROR, valid_text(f"{type(error).__name__}: {error}"), "", {}, retire=False

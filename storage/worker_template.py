@@ -61,7 +61,7 @@ class _Template:
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
     def serve(self) -> _Request:
-        """Serves for ever. It returns only in a new worker."""
+        """Serves clients forever. It returns only in a new worker."""
         while True:
             heartbeat.beat()
             self._report_exits()
@@ -76,7 +76,7 @@ class _Template:
             client, _ = ready.accept()
             self._clients[client] = 0
             self._selector.register(client, selectors.EVENT_READ)
-        elif pid := self._clients[ready]:  # a client sends nothing more, so it has left
+        elif pid := self._clients[ready]:  # a client sends nothing more, so it hung up
             os.kill(pid, signal.SIGKILL)
             self._disconnect(ready)
         else:
@@ -125,7 +125,7 @@ class _Template:
 
 
 def _send(client: socket.socket, number: int) -> None:
-    with contextlib.suppress(ConnectionError):  # it has left, which the next poll shows
+    with contextlib.suppress(ConnectionError):  # it hung up, which the next poll shows
         client.sendall(NUMBER.pack(number))
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorepo.storage.processes.external_calls import read_external
 
-CHECK_INTERVAL_S = 5.0  # between two checks of files that are taken while a node runs
+CHECK_INTERVAL_S = 5.0  # between two checks of files that a running node reloads
 
 
 def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:

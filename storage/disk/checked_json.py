@@ -22,7 +22,7 @@ def encode_checked(document: Mapping[str, Any], indent: int | None = None) -> by
 
 def decode_checked(content: bytes) -> dict[str, Any]:
     """Returns a file's document without its checksum. Raises ValueError if it is damaged."""
-    document = json.loads(content.decode())  # it would take zeros for UTF-32
+    document = json.loads(content.decode())  # given bytes, it would mistake zeros for UTF-32
     if not isinstance(document, dict):
         raise ValueError("it is no JSON object")
     if _MEMBER in document and document.pop(_MEMBER) != _checksum(document):

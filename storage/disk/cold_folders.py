@@ -34,7 +34,7 @@ def folder_of(layout: GroupLayout, repository_id: str) -> Path:
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
     """Yields (Unix time of last use, repository id) for each repository on this disk; the time is 0
-    for a deleted one. A living repository is left out if eviction has taken all its packs.
+    for a deleted one. An existing repository is left out if eviction has taken all its packs.
     """
     yield from ((0.0, one) for one in names_in(layout.retired, ".git"))
     for repository_id in names_in(layout.repositories, ".git"):
@@ -62,8 +62,8 @@ def pack_sizes(folder: Path) -> dict[bytes, int]:
 
 def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
     """Deletes these packs and their derived files, such as commit graphs, from a repository's
-    folder, and removes an emptied folder. A pack that a power cut brings back is whole, so the
-    unlinks need no sync.
+    folder, and removes an emptied folder. A pack that reappears after a power failure is intact, so
+    the unlinks need no sync.
     """
     for digest in digests:
         pack = folder / _PACKS / f"pack-{digest.hex()}.pack"
@@ -72,7 +72,7 @@ def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
             failpoint("tier.evict.before_unlink")
             path.unlink(missing_ok=True)
     if folder.is_dir() and not any(set(names) - _SETTINGS for _, _, names in os.walk(folder)):
-        aside = folder.with_suffix(".tmp")  # a folder that has its final name is whole
+        aside = folder.with_suffix(".tmp")  # a folder with its final name must be complete
         if aside.exists():
             shutil.rmtree(aside)
         folder.rename(aside)

@@ -36,7 +36,7 @@ def record_disk_error(data_dir: Path, note: str) -> None:
 def read_disk_error(data_dir: Path) -> str | None:
     """Returns the recorded disk error, or None. Even a damaged note counts as an error.
 
-    Raises OSError if nobody can tell whether the file exists.
+    Raises OSError if it cannot be determined whether the file exists.
     """
     path = data_dir / FILE_NAME
     try:
@@ -65,7 +65,8 @@ def next_step(config: Path | str = "FILE") -> str:
     """Returns the instructions that an error message gives the operator after a disk I/O error;
     `config` is the configuration file to name in them.
 
-    After a failed fsync, the kernel's cache shows data that the disk lacks: hence the mount.
+    After a failed fsync, the kernel's cache shows data that the disk lacks: hence the advice to
+    remount.
     """
     return (
         "check the disk (dmesg, smartctl, fsck); if it is damaged or you are in doubt, "

@@ -8,8 +8,8 @@ because a file system without a free inode takes no new file.
 
 Other programs can use up the reserve. So the file `spare-room` holds a few MiB of it, and empty
 files in `spare-inodes` hold some inodes. When a small, essential write finds no space,
-`reclaim_space` frees one piece and the write is repeated. It frees only a piece, because the
-program that filled the disk may take the freed space too.
+`reclaim_space` frees one piece and the write is retried. It frees only a piece, because the program
+that filled the disk may take the freed space too.
 
 Thread-safe. Measuring the disk takes some microseconds, and the result is cached briefly.
 """
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 RESERVE_KEY = "storage.reserve_bytes"
 INODES_KEY = "storage.reserve_inodes"
-Lack = Literal["", "bytes", "inodes"]  # what there is too little of; empty: nothing
+Lack = Literal["", "bytes", "inodes"]  # the resource that is low; empty if none is
 
 _SPARE_BYTES = 8 * 1024 * 1024
 _SPARE_INODES = 64
@@ -46,7 +46,7 @@ _SQLITE_MAYBE_FULL = ("SQLITE_CANTOPEN", "SQLITE_IOERR_SHMOPEN", "SQLITE_IOERR_S
 _TRIAL_BYTES = 1024 * 1024
 _TRIAL_FILES = 3  # SQLite may have deleted its two helper files again
 _POLL_INTERVAL_S = 0.25
-RECOVERY_PERCENT = 5  # above the mark: what is freed and used again must not switch it to and fro
+RECOVERY_PERCENT = 5  # hysteresis above the threshold, so that the state does not flap
 _RECOVERY_MARGIN = 1 + RECOVERY_PERCENT / 100
 _AFTER_A_REFUSAL = f", and {RECOVERY_PERCENT} % more once the disk was full"
 
@@ -94,7 +94,7 @@ class _Spare:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 # btrfs frees only whole extents, and makes one for each call. So allocate piece
-                # by piece, and replace what an earlier release has allocated at once.
+                # by piece, and replace what an earlier release has allocated in one call.
                 os.ftruncate(descriptor, self.known_bytes)
                 for offset in range(0, size_bytes, _SPARE_PIECE_BYTES):
                     piece_bytes = min(_SPARE_PIECE_BYTES, size_bytes - offset)
@@ -109,8 +109,8 @@ class _Spare:
             self.known_inodes = inodes
 
 
-# By data directory: one in a process, but in tests. Not passed on: a writer may be deep
-# in the journal, and know a descriptor.
+# By data directory; only tests have several in one process. It is global because a writer deep in
+# the journal code may know only a file descriptor.
 _spares: dict[Path, _Spare] = {}
 
 
@@ -124,7 +124,7 @@ def register_spare_space(data_dir: Path) -> None:
 def is_caused_by_full_disk(error: sqlite3.Error, folder: Path) -> bool:
     """Returns whether an unspecific SQLite error was caused by a full disk.
 
-    A trial in `folder` decides, so quotas and inodes count too.
+    A test write in `folder` decides, so quotas and inodes count too.
     """
     if getattr(error, "sqlite_errorname", "") not in _SQLITE_MAYBE_FULL:
         return False
@@ -185,7 +185,7 @@ class DiskReserve:
         self._free_inodes: int | None = None
         self._low: Lack = ""
         self._full: Lack = ""
-        self.evict: Callable[[int], Awaitable[None]] | None = None  # tries to free so many bytes
+        self.evict: Callable[[int], Awaitable[None]] | None = None  # tries to free that many bytes
 
     @property
     def reserve_bytes(self) -> int:

@@ -46,7 +46,7 @@ class Fork(NamedTuple):
 class _File(NamedTuple):
     path: str  # in the source; making a Path would cost more than the link
     place: str  # below a repository's folder
-    name: str  # of its copy, once it has no free links
+    name: str  # of its copy, once it has reached the link limit
     digest: bytes = b""  # of a pack or an index
 
 
@@ -87,7 +87,7 @@ def make_forks(
             shutil.rmtree(building)
             continue
         if has_peeled:
-            with contextlib.suppress(OSError):  # without the file, the first listing loads
+            with contextlib.suppress(OSError):  # without it, listing refs loads the packs
                 os.link(peeled, building / _PEELED)
 
         made[home] = fork

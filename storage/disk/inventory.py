@@ -42,7 +42,7 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
 
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
     """Returns whether a repository has both the pack and its index on disk; `parent` is the folder
-    that holds the repositories. Works on text, because callers ask for every pack of a node, and a
+    that holds the repositories. Uses strings, because callers check every pack of a node, and a
     Path costs more than the disk access.
     """
     stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"

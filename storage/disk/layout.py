@@ -8,18 +8,17 @@ these files durably.
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
       quarantine/<sha256>.<kind>               what was derived from such a pack (derived.py)
-      quarantine/upload-<pid>-<uuid>.tmp       a pack that is still coming in
+      quarantine/upload-<pid>-<uuid>.tmp       a pack that is still uploading
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
       lfs/<two digits>/<sha256>                the files of Git LFS (lfs_files.py)
-      copies/pack-<sha256>.pack, .idx          of files that have no free links (links.py)
-      damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
+      copies/pack-<sha256>.pack, .idx          of files at the link limit (links.py)
+      damaged/                                 corrupted copies of packs (cluster/packs/scrub.py)
       damaged/suspects/<sha256>, .unmapped     packs that could not be read (unreadable_packs.py)
 
-Owns where a file lies and that a move is durable when the call returns. Every function is
-idempotent: apply repeats them after a crash. OSError passes through; apply turns it into the end of
-the process.
+This module decides where each file is, and a move is durable when the call returns. Every function
+is idempotent: apply repeats them after a crash. OSError passes through; apply treats it as fatal.
 """
 
 from __future__ import annotations
@@ -96,16 +95,16 @@ class GroupLayout:
         self.data_dir = Path(data_dir)
         self.group = group
         self.state_dir = self.data_dir / "groups" / str(group)
-        self.state_name = self.state_dir / "CURRENT"  # looked at before every read of the state
+        self.state_name = self.state_dir / "CURRENT"  # checked before every read of the state
         self.quota_totals = self.state_dir / "quota-totals"
         self.quarantine = self.state_dir / "quarantine"
         self.retired = self.state_dir / "retired"
-        self.copies = self.state_dir / "copies"  # made with the first one
-        self.damaged = self.state_dir / "damaged"  # made when there is something
+        self.copies = self.state_dir / "copies"  # created with the first copy
+        self.damaged = self.state_dir / "damaged"  # created on demand
         self.suspects = self.damaged / "suspects"
         self.retired_pack_folder = self.retired / "packs"
         self.repositories = self.state_dir / "repositories"
-        self.lfs = self.state_dir / "lfs"  # made with the first file
+        self.lfs = self.state_dir / "lfs"  # created with the first file
 
     def repository(self, repository_id: str) -> Path:
         """Returns the path of the bare repository with that id."""
@@ -269,7 +268,7 @@ def ensure_repository(
     if retired.is_dir():
         if deleted:
             return
-        # The state went back behind its deletion: what is replayed needs the packs that are there.
+        # The state was rolled back to before the deletion: replayed entries need these packs.
         failpoint("layout.unretire.before_rename")
         retired.rename(repository)
         fsync_dir(layout.repositories)
@@ -383,7 +382,7 @@ def move_pack(
             source.rename(target)
         except FileNotFoundError:
             found = _link_from_elsewhere(layout, target, likely)
-            likely = itertools.chain([found], likely)  # the index lies beside its pack
+            likely = itertools.chain([found], likely)  # the index is next to its pack
             _link_derived(layout, found, target, digest)
     for kind in DERIVED_KINDS:
         if (staged := layout.quarantine_derived(digest, kind)).exists():
@@ -392,7 +391,9 @@ def move_pack(
 
 
 def retire_repository(layout: GroupLayout, *repository_ids: str) -> None:
-    """Moves the folder of each deleted repository into retired/. Gone already is fine."""
+    """Moves the folder of each deleted repository into retired/. A folder that is already gone is
+    skipped.
+    """
     for source in map(layout.repository, repository_ids):
         target = layout.retired / source.name
         failpoint("layout.retire.before_rename")
@@ -418,8 +419,8 @@ def _move_packs(from_repository: Path, to_repository: Path) -> None:
 
 
 def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
-    """Moves packs (repository id, digest) out of their repositories into retired/packs. Moved
-    already is fine.
+    """Moves packs (repository id, digest) out of their repositories into retired/packs. A pack that
+    has already moved is skipped.
 
     An open pack stays readable, and later readers find it in its new place. The same pack may
     have come from another repository of the group before.
@@ -433,14 +434,14 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     for folder, names in folders.items():
         for file in (f"pack-{name}.{ending}" for name in names for ending in ("pack", "idx")):
             failpoint("layout.retire_pack.before_rename")
-            source = f"{folder}/pack/{file}"  # as text: a Path costs more than the rename
+            source = f"{folder}/pack/{file}"  # a string: a Path costs more than the rename
             if not os.path.exists(source):
                 continue
             os.rename(source, f"{layout.retired_pack_folder}/{file}")  # over an equal file
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(source)  # a rename between two links of one file does nothing
     failpoint("layout.retire_pack.before_dir_fsync")
-    # One folder once, however many packs: apply waits for it, and every write behind that.
+    # One fsync per folder, not per pack: apply waits for it, and so does every later write.
     fsync_dir(layout.retired_pack_folder)
     left = [folder for folder in folders if folder.is_dir()]  # the others were retired as well
     fsync_paths(folder / "pack" for folder in left)
@@ -506,8 +507,8 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     """Links the file of that name from the first folder that has it, and returns that one.
 
     All are searched only where state and disk disagree: the state names no holder whose files are
-    there (they were lost, or came with a snapshot that a crash kept from coming into force), or
-    the caller did not ask it.
+    there (they were lost, or came with a snapshot whose installation a crash interrupted), or the
+    caller did not ask it.
     """
     for folder in itertools.chain(likely, _all_folders(layout)):
         if (candidate := folder / target.name).exists():

@@ -2,7 +2,7 @@
 
     groups/<group>/lfs/<first two digits>/<sha256>
 
-A file gets that name only when it is whole, has that hash and is durable. Blocking code; OSError
+A file gets that name only when it is complete, has that hash and is durable. Blocking code; OSError
 passes through.
 """
 
@@ -21,7 +21,7 @@ from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
 _TAG = b"L"
-# One sync of gigabytes would silence the answer, and delay the journal's syncs on the same disk.
+# One sync of gigabytes would stall the response, and delay the journal's syncs on the same disk.
 _UNSYNCED_BYTES_MAX = 32 * 1024 * 1024
 _durable_folders: set[Path] = set()  # this process has synced the folders above them
 

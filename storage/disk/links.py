@@ -1,7 +1,7 @@
 """Hard-links a file, even when it has reached the file system's link limit (ext4: 65,000).
 
-A file without free links is copied once, into a folder of copies. Later names link to that copy, in
-every process and after a restart, until the copy has no free links either. OSError passes through.
+A file at the limit is copied once, into a folder of copies. Later names link to that copy, in every
+process and after a restart, until the copy reaches the limit too. OSError passes through.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def link_or_copy(source: Path | str, target: Path | str, copies: Path, name: str
     temporary = copies / f"{uuid.uuid4().hex}.tmp"
     try:
         _copy(Path(source), temporary, kept)
-        os.link(temporary, target)  # first, because the sweep takes a copy that has only one name
+        os.link(temporary, target)  # first, because the sweep deletes a copy with only one link
         temporary.rename(kept)
     finally:
         temporary.unlink(missing_ok=True)

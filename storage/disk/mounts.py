@@ -2,7 +2,7 @@
 into them fail with EXDEV. Writes nothing.
 
 Only files of repositories move between folders (layout.py). So the journal, the votes, the audit
-log and a group's folder as a whole may each lie on a mount of their own.
+log and a group's folder as a whole may each be on a mount of their own.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def folders_on_other_mounts(layout: GroupLayout, mount_points: Iterable[Path]) -
     """Yields the data folders that are on a different mount than the quarantine folder, which is a
     misconfiguration: files must be renamed into them.
 
-    Every file starts in the quarantine. The node ends when such a move fails.
+    Every file starts in the quarantine. The node exits when such a move fails.
     """
     needed = [layout.repositories, layout.retired, layout.retired_pack_folder]
     if os.path.isdir(layout.lfs):  # only the first LFS file creates it

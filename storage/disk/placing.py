@@ -1,8 +1,8 @@
 """Puts the packs of many repositories into their folders, for a snapshot or a restore.
 
 A folder that has its packs is only listed. Syncs cover the whole file system, because one for each
-folder would take most of the time. Paths are text, because a Path costs more than a rename. OSError
-passes through.
+folder would take most of the time. Paths are strings, because a Path costs more than a rename.
+OSError passes through.
 """
 
 from __future__ import annotations

@@ -62,7 +62,9 @@ class Schedule:
         clock: Callable[[], float] = time.time,
     ) -> None:
         """An `interval_s` of 0 disables the job. Without a file, the first run is due after
-        `first_s`. By default that is random, so that an upgrade does not start all jobs at once."""
+        `first_s`. By default that is random, so that an upgrade does not start all jobs
+        simultaneously.
+        """
         self._file = data_dir / SCHEDULES / f"{name}.json"
         self._interval_s, self._clock = interval_s, clock
         self._first_s = interval_s * _RANDOM.uniform(0.5, 1) if first_s is None else first_s

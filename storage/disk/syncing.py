@@ -28,7 +28,7 @@ _sync_file_range = getattr(_libc, "sync_file_range", None)
 
 
 class _DiskSpeed:
-    """Tells from recent syncs whether the disk is slow enough to justify threads.
+    """Estimates from recent syncs whether the disk is slow enough to justify threads.
 
     It needs no lock: a wrong answer costs time, and drops no sync.
     """
@@ -105,7 +105,7 @@ def start_writeback(descriptors: Sequence[int]) -> None:
     if _sync_file_range is not None:
         start = ctypes.c_int64(0)
         for descriptor in descriptors:
-            _sync_file_range(descriptor, start, start, _START_WRITING)  # fsync tells what failed
+            _sync_file_range(descriptor, start, start, _START_WRITING)  # fsync reports any error
 
 
 def _fsync_many(descriptors: Sequence[int]) -> None:

@@ -1,4 +1,4 @@
-"""Records unreadable packs, so that the scrub (`cluster/packs/scrub.py`) checks them at once.
+"""Records unreadable packs, so that the scrub (`cluster/packs/scrub.py`) checks them immediately.
 
 Any process of a node can leave a pack's name in the folder of suspects. A suspect need not be
 damaged: a transaction may have removed it.
@@ -40,7 +40,7 @@ def take_unreadable(layout: GroupLayout) -> set[bytes]:
     for path in layout.suspects.iterdir():
         with contextlib.suppress(ValueError):  # not a file of quorepo
             taken.add(bytes.fromhex(path.stem))
-            if not path.suffix:  # an `unmapped_marker` stays until its pack is sound
+            if not path.suffix:  # an `unmapped_marker` stays until its pack is intact
                 path.unlink()
     return taken
 

@@ -49,7 +49,7 @@ def store_pack(
                 _write(spares.pop(), 0, data, target)
                 continue
             except FileNotFoundError:
-                pass  # it was swept, or the folder is missing, which the next attempt tells
+                pass  # it was swept, or the folder is missing, which the next attempt reports
         _write(_temporary_path(layout), _CREATE, data, target)
 
 

@@ -1,6 +1,6 @@
 """The tables of a pack's index (v2, gitformat-pack(5)), read in place.
 
-Owns where an id and its offset stand in the file. Not dulwich's `PackIndex2`: that holds two
+It locates ids and offsets in the file. It replaces dulwich's `PackIndex2`, which holds two
 descriptors per file for as long as it lives (1,000 packs exhaust them), is not made for several
 threads, and needs three times as long per lookup.
 """

@@ -15,7 +15,7 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packindex import write_index
 
 _HEADER = struct.Struct(">4sLL")
-_IDS_START = 8 + 256 * 4  # in an index, behind its header and its fan-out table
+_IDS_START = 8 + 256 * 4  # in an index, after its header and its fan-out table
 
 
 class JoinedPack:

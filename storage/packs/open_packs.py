@@ -1,7 +1,8 @@
 """Opens packs in advance, so that the event loop can read them without blocking.
 
 The first read of a pack may wait for the disk and build offset tables. The event loop may open only
-the few newest small packs; any other closed pack makes it give up (`read_budget.leave_event_loop`).
+the few newest small packs; any other unopened pack moves the read to a thread
+(`read_budget.leave_event_loop`).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import Final
 from quorepo.storage.packs.pack_memory import MemoryAccounted
 from quorepo.storage.packs.packfile import PackFile
 
-# A push brings a handful, and some dozen pushes may share a pack. Most of many packs are such.
+# A push brings a handful, and some dozen pushes may share a pack. Most packs are that small.
 _SMALL_PACK_OBJECTS_MAX: Final = 512
 _INDEXED_BYTES: Final = 270  # of memory, for one object in the lookup table
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from quorepo.storage.packs.packfile import COMMIT, TAG
 
-# Below that, looking at every object takes less time than the file is worth.
+# Below that, scanning every object takes less time than the file is worth.
 ROOTS_OBJECTS_MIN = 500
 
 _MAGIC = b"QUOROO\0\2"

@@ -47,7 +47,7 @@ class ObjectTooLarge(TooMuchWork):
 class Preempted(Exception):
     """Raised inside a repository read to make it release its thread; the read is restarted later.
 
-    It is no `TooMuchWork`, because some readers turn that into a shorter answer or a refusal.
+    It is not a `TooMuchWork`, because some readers turn that into a shorter answer or a refusal.
     """
 
 
@@ -157,7 +157,7 @@ def spend(steps: float = 1) -> None:
     """Counts loop iterations against the work limit of the current repository read, if it has one.
     A step is about ten microseconds.
 
-    Raises TooMuchWork, also if the read's caller has left.
+    Raises TooMuchWork, also if the read was cancelled.
     """
     if (budget := _budget.get()) is not None:
         budget.steps_left -= steps

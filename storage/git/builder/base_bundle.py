@@ -42,7 +42,7 @@ def base_bundle(reader: CommitReader, tips: Sequence[bytes]) -> Bundle | None:
     holds most of the repository (`closed_pack`).
 
     The names of its refs are made up, since branches move and the bundle stays the same: git keeps
-    them as refs/bundles/base-1 and so on, and only uses them to tell what it has.
+    them as refs/bundles/base-1 and so on, and only uses them as haves in its next fetch.
     """
     pack = closed_pack(reader.objects)
     if pack is None:

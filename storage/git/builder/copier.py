@@ -3,9 +3,9 @@
 Invariant: a copied entry keeps its compressed bytes, and a copied delta is an OFS_DELTA, so its
 base is written before it. A stored REF_DELTA never stays: its base may come later in the file.
 
-An entry has an *offset* in the stored pack and a *position* in the answer. Its *shift* is the
-position minus the offset. An OFS_DELTA names its base by the distance between the two entries, so
-its stored bytes are right only if both have the same shift. `Copier` tracks the shifts, and
+An entry has an *offset* in the stored pack and a *position* in the outgoing pack. Its *shift* is
+the position minus the offset. An OFS_DELTA names its base by the distance between the two entries,
+so its stored bytes are right only if both have the same shift. `Copier` tracks the shifts, and
 `_Splicer` edits the bytes.
 """
 
@@ -31,8 +31,8 @@ _SHORT_MAX = 0x4080  # distances of up to two bytes
 class Copier:
     """Copies the selected entries of one stored pack to the outgoing pack `out`.
 
-    `skipped` maps the entries that the caller writes itself to their positions in the answer, or
-    to None while they are not written.
+    `skipped` maps the entries that the caller writes itself to their positions in the outgoing
+    pack, or to None while they are not written.
     """
 
     def __init__(self, part: PackPart, out: PackOutput) -> None:
@@ -127,7 +127,7 @@ class Copier:
 
                 offset = offsets[number]
                 if number in skipped or not (base < number and marks[base] and ofs_delta):
-                    # The caller appends to the answer, so all earlier entries must be in it.
+                    # The caller appends to the output, so all earlier entries must be in it.
                     splicer.write_up_to(offset)
                     self._next = number
                     yield number
@@ -157,7 +157,8 @@ class Copier:
 
 
 class _Splicer:
-    """Copies a stored pack's bytes to an answer, with edits that come in the order of the file.
+    """Copies a stored pack's bytes to the outgoing pack, with edits that come in the order of the
+    file.
 
     The bytes before the offset `cursor` are written, buffered or left out. Each method first takes
     the bytes from there up to its own offset as they are stored.

@@ -2,9 +2,9 @@
 their stored form.
 
 A delta costs several times as much CPU as sending the stored bytes, so a fetch spends an effort in
-proportion to the size of its answer, on its largest entries first. Only a large file that hardly
+proportion to the size of its response, on its largest entries first. Only a large file that hardly
 changed in size, or a file of an unmerged commit, is always tried. The effort is estimated from
-sizes, so the same packs give the same answer.
+sizes, so the same packs give the same response.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from quorepo.storage.git.objects.deltas import (
 )
 from quorepo.storage.git.tables.pack_changes import NOTHING
 
-# What TCP sends at once (RFC 6928, ten segments) arrives no sooner for being smaller.
+# What fits into TCP's initial window (RFC 6928, ten segments) arrives no sooner if it is smaller.
 FIRST_FLIGHT_BYTES: Final = 14_000
 
-# Work is counted in inflated bytes, about 5 ns each. Other steps cost as much as so many bytes.
-_COPY_WORK: Final = 700  # for each object of the answer
+# Work is counted in inflated bytes, about 5 ns each. Other steps have a cost in the same unit.
+_COPY_WORK: Final = 700  # for each object of the response
 _LOOKUP_WORK: Final = 10_000  # to find an earlier version and both sizes
 _DELTA_WORK: Final = 30_000
 _STEP_WORK: Final = 4_000  # to apply a stored delta, without copying the content
@@ -107,8 +107,9 @@ def plan_deltas(selection: Selection, thin: bool) -> set[Place]:
 
 
 def _budget(selection: Selection, stored_bytes: int) -> int:
-    """Returns the work that an answer may spend on candidates of this total size. It is negative
-    if copying the answer already takes more."""
+    """Returns the work that a fetch may spend on candidates of this total size. It is negative if
+    copying the entries already takes more.
+    """
     earned = min(_BUDGET_PER_STORED_BYTE * stored_bytes, _BUDGET_LEVEL + stored_bytes // 2)
     if selection.is_shallow or selection.is_clone:
         earned *= _THOROUGH_FACTOR
@@ -171,7 +172,7 @@ def _candidates(selection: Selection) -> Iterator[tuple[int, int, int, PackPart]
 
 
 def _work(size: int, steps: int, growth: int) -> int:
-    """Estimates the work of a delta against a base that is so many versions earlier."""
+    """Estimates the work of a delta against a base that is the given number of versions earlier."""
     reading = size + steps * (_STEP_WORK + size // _COPIED_BYTES_PER_WORK)
     probes = min(probes_for(size), _PROBES_PER_STEP * steps + growth // _GROWTH_PER_PROBE)
     return _DELTA_WORK + reading + _PROBE_WORK * probes + _GROWTH_WORK * growth

@@ -2,7 +2,7 @@
 copied as they are stored.
 
 Those are the entries that `delta_plan.py` picks, and the deltas whose base is neither sent nor at
-the client. Invariant: a new delta's base is written already or at the client, so no cycle can form.
+the client. Invariant: a new delta's base is already written or at the client, so no cycle can form.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SMALL_DELTA_LEVEL = 6
 _SMALL_DELTA_BYTES_MAX = 4096  # compressing a larger one is most of its cost
 _DEPTH_MAX = 50  # git's pack.depth: longer chains are slow to read at the client
 
-_Base = tuple[bytes, int]  # an id, and its position in the answer or AT_CLIENT
+_Base = tuple[bytes, int]  # an id, and its offset in the outgoing pack or AT_CLIENT
 
 
 class Encoder:
@@ -38,7 +38,9 @@ class Encoder:
     def __init__(
         self, selection: Selection, out: PackOutput, position_of: Callable[[Place], int | None]
     ) -> None:
-        """`position_of` tells where an entry lies in the answer; None if it is not written yet."""
+        """`position_of` returns an entry's offset in the outgoing pack; None if it is not written
+        yet.
+        """
         self.count = 0
         self._selection = selection
         self._objects = selection.objects

@@ -19,10 +19,10 @@ from quorepo.storage.git.tables.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import TooMuchWork, leave_event_loop
 
-# What is looked for in how many packs: beyond it a worker does it.
+# The objects to look up times the packs to search; above this, a worker negotiates.
 _LOOKUPS_MAX = 20_000
-# A want this far behind the newest commits of so many tips is found in less time than a worker is
-# asked.
+# A want this far behind the newest commits of this many tips is found faster than a round trip to a
+# worker.
 _STEPS_BEHIND_MAX = 100
 _TIPS_MAX = 100
 _HAVES_OF_A_ROUND = 16  # at least, while git has more (fetch-pack.c, INITIAL_FLUSH)

@@ -59,7 +59,7 @@ class PackOutput:
         self._buffer: list[bytes] = []
         self._buffered = 0
         self.position = 0
-        # What lies in the file is one part up to `_filed`, and another one from there on.
+        # The file's content is one part up to `_filed`, and another one from there on.
         self._parts: list[ByteRange] = []
         self._file_position = 0
         self._filed = 0
@@ -84,7 +84,9 @@ class PackOutput:
         return REF_DELTA, base
 
     def copy(self, pack: PackFile, start: int, end: int, *, may_refer: bool) -> None:
-        """Appends a byte range of a stored pack. With `may_refer`, a long one is only named."""
+        """Appends a byte range of a stored pack. With `may_refer`, a long one is referenced instead
+        of copied.
+        """
         if not (end - start > _REFERENCE_BYTES_MIN and may_refer and self.form.by_reference):
             while end - start > _BUFFER_BYTES:
                 self.emit(pack.slice(start, start + _BUFFER_BYTES))

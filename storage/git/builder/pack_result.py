@@ -11,7 +11,7 @@ from quorepo.storage.packs.packfile import PackFile
 class ByteRange(NamedTuple):
     """A byte range to send as part of a pack.
 
-    It lies in the stored `pack`. If that is None, it lies in a file written for this fetch.
+    It is in the stored `pack`. If that is None, it is in a file written for this fetch.
     """
 
     pack: PackFile | None

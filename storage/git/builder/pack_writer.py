@@ -48,10 +48,10 @@ def _is_small(part: PackPart) -> bool:
 
 
 def _check_large(part: PackPart) -> None:
-    """Raises DamagedPack unless the stored bytes of a part are sound.
+    """Raises DamagedPack unless the stored bytes of a part are intact.
 
     The hash of a whole file takes half as long as its entries' checksums. It also covers the header
-    and the trailer, which are sent as they are stored if the answer is that pack.
+    and the trailer, which are sent as they are stored if the response is that pack.
     """
     if 2 * part.count < len(part.marks):
         part.pack.check_entries(part.numbers())

@@ -1,7 +1,7 @@
 """Checks that a visible ref reaches each wanted object, before every fetch.
 
-A want that is no tip of the client's view is looked for behind the tips. Nothing that only a
-deleted or hidden ref reaches passes, and a refusal does not tell whether the object exists.
+A want that is not a visible tip is searched for in the history of the tips. Nothing that only a
+deleted or hidden ref reaches passes, and a refusal does not reveal whether the object exists.
 """
 
 from __future__ import annotations
@@ -134,8 +134,9 @@ class _VisibleCommits:
 class _ReadAhead:
     """Reads the tree that a client seems to check out, to save a lookup for each file.
 
-    The first guess is the newest tip. The next is the newest commit that brought a wanted object.
-    A guess may be wrong, or the checkout sparse, so reading gets only as much time as the lookups.
+    The first guess is the newest tip. The next is the newest commit that introduced a wanted
+    object. A guess may be wrong, or the checkout sparse, so reading gets only as much time as the
+    lookups.
     """
 
     def __init__(self, reader: CommitReader, tips: _Tips) -> None:
@@ -146,7 +147,7 @@ class _ReadAhead:
         self._entries_left = -_CHECKOUT_OBJECTS_MIN * _LOOKUP_ENTRIES
 
     def suggest(self, oid: bytes) -> None:
-        """Notes a commit that brought a wanted object. The commit must be visible."""
+        """Notes a commit that introduced a wanted object. The commit must be visible."""
         commit = self._reader.get(oid)
         if self._next_guess is None or commit.generation > self._next_guess.generation:
             self._next_guess = commit

@@ -29,7 +29,7 @@ class ReachabilityCheck:
 
     A job that times out or is cancelled kills its worker, and the walk with it. So a call raises
     Unavailable with the metadata `undecided_oid` once the walk has taken `values.walk_s`. The edge
-    then decides that object with `FindReached`, and repeats the job. To keep repetition cheap, the
+    then decides that object with `FindReached`, and retries the job. To keep retries cheap, the
     walk gets that much time for each second of the job's other work.
     """
 

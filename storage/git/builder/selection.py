@@ -54,7 +54,7 @@ class PackPart:
         age: parts are written in this order, because a push has deltas against earlier pushes.
         is_base: a closed pack from which a clone takes the history. Its deltas stay as stored.
         has_ref_deltas: whether the pack has any; None if that is not known without a scan.
-        unchanged: so many entries at the start are selected, if that is known.
+        unchanged: this many entries at the start are selected, if that is known.
         changes: the table that has selected entries, if any did.
         before: maps what the new commits changed to its previous version, or to NOTHING.
         common: a byte for each of the table's commits, 1 if the client has it.
@@ -80,7 +80,7 @@ class PackPart:
     @property
     def may_refer(self) -> bool:
         """Whether the response may refer to byte ranges of this pack instead of copying them."""
-        # A cached answer becomes useless when a pack that it refers to is replaced. So it refers
+        # A cached response becomes useless when a pack that it refers to is replaced. So it refers
         # only to a clone's closed pack or to a whole pack; the others are merged soon.
         return self.is_base or self.is_whole
 
@@ -178,7 +178,7 @@ class Selection:
         self.exceeds_wants = False
         self._lookups_left = _LOOKUPS_PER_OBJECT * len(self)
         self._tabled = [part for part in parts if part.before]
-        # Its ids are not listed, because most answers hardly need them.
+        # Its ids are not listed, because most fetches hardly need them.
         self._largest = max(parts, key=lambda part: (part.is_base, part.count), default=None)
         self._listed: dict[bytes, Place] = {}
         for part in reversed(parts):

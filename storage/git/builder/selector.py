@@ -45,9 +45,9 @@ def select_objects(
 ) -> Selection:
     """Computes the set of objects that a negotiated fetch must send.
 
-    `tags` are (tag object, peeled) for `include-tag`, and `count` hears of progress. A clone may
-    get a little more than it wants, if the visible `tips` reach that. Without `uses_tables`, only
-    the trees of the client's newest commits count as common.
+    `tags` are (tag object, peeled) for `include-tag`, and `count` is the progress callback. A clone
+    may get a little more than it wants, if the visible `tips` reach that. Without `uses_tables`,
+    only the trees of the client's newest commits count as common.
     """
     selection = _Selector(reader, request, negotiation, count).select(tips, uses_tables)
     if request.include_tag:

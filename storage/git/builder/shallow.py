@@ -55,8 +55,8 @@ def plan_shallow(
     names. `--deepen` puts no boundary into the history that the client already has below
     `client_commits`.
 
-    `visible()` are the objects that this client may see. Where its history ends it is given the
-    parents, whatever it wants besides: so no hidden commit may pass as such an end.
+    `visible()` are the objects that this client may see. A client gets the parents of its boundary
+    commits regardless of its wants, so no hidden commit may be accepted as such a commit.
 
     Raises InvalidArgument when deepen-since or deepen-not leave nothing to fetch.
     """

@@ -2,8 +2,9 @@
 worker process.
 
 Most fetches bring a commit or two. Their pack takes a millisecond to build, and a round trip to a
-worker takes two. This module gives up when a pack is not open or the fetch turns out larger
-(`storage/packs/read_budget.py`). It selects and writes objects with the same code as a worker.
+worker takes two. This module leaves the fetch to a worker when a pack is not open or the fetch
+turns out larger (`storage/packs/read_budget.py`). It selects and writes objects with the same code
+as a worker.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.read_budget import charge, leave_event_loop
 
-_SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
+_SELECTED_MAX = 60  # commits, and objects; above that a worker is worth the round trips
 _CACHED_BYTES_MAX = 2 * 1024 * 1024  # of commits and trees, for one revision
 
 _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()

@@ -93,7 +93,7 @@ def prefer_deltas(selection: Selection, parts: Sequence[PackPart]) -> None:
     whole from an older one, where `parts` have both copies.
 
     A merged pack has the newest version of each file whole. The next merged pack has it too, as a
-    delta of a later version. With that copy an answer has each file whole only once.
+    delta of a later version. With that copy a response has each file whole only once.
     """
     for index, part in enumerate(parts[1:], 1):
         bases, marks = part.bases, part.marks

@@ -36,8 +36,9 @@ class TreeSelection:
     def __init__(
         self, reader: CommitReader, count: Callable[[int], None], *, keeps_blobs: bool
     ) -> None:
-        """`count` hears how many objects are chosen. Without `keeps_blobs`, it chooses no files,
-        and assumes that the client has none."""
+        """`count` is called with the number of chosen objects. Without `keeps_blobs`, it chooses no
+        files, and assumes that the client has none.
+        """
         self.chosen: set[bytes] = set()
         self.known: set[bytes] = set()
         self.earlier: dict[bytes, bytes] = {}

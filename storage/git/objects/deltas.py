@@ -1,10 +1,10 @@
 """Computes deltas, for fetches and for merged packs. Format: gitformat-pack(5).
 
-Owns finding what two versions of one thing have in common.
+It finds the byte ranges that two versions of an object have in common.
 
 A few bytes of the target are looked up in the base, and each match is extended both ways by the
-interpreter's native comparison. So the cost follows the edits, and the content needs no lines.
-Most matches lie shortly behind the last one; a table of the base's blocks finds the others.
+interpreter's native comparison. So the cost follows the edits, and the content needs no lines. Most
+matches closely follow the previous one; a table of the base's blocks finds the others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quorepo.storage.common_bytes import common_prefix_length, common_suffix_len
 # Larger objects get no new deltas. A merge stores a file's newest version whole, so a fetch must be
 # able to make every delta that a merge has reversed.
 DELTA_OBJECT_BYTES_MAX = 32 << 20
-# Compressed sizes of the entries that an answer may replace by a new delta.
+# Compressed sizes of the entries that a fetch may replace by a new delta.
 DELTA_ENTRY_BYTES_MIN = 512
 POOR_DELTA_BYTES_MIN = 8192  # git fast-import makes such deltas, of unrelated files
 LARGE_ENTRY_BYTES_MIN = 14_000  # a small change of such a file is always sent as a delta
@@ -36,8 +36,8 @@ _SURROUNDING_SCANS_MAX = 8
 _REACH_PER_LOST_BYTE = 16
 _FAR_PROBE_BYTES = 48  # lock files and manifests repeat shorter texts everywhere
 _BLOCKS_MAX = 1 << 17  # in the table; a larger base has gaps between them
-_SURE_MATCH_BYTES = 128  # a shorter match may be chance, and tells nothing of the next one
-# Beyond the free probes, each one must be paid for with so many bytes of the target.
+_SURE_MATCH_BYTES = 128  # a shorter match may be chance, and does not predict the next one
+# Beyond the free probes, each one must be paid for with this many bytes of the target.
 _FREE_PROBES, _BYTES_PER_PROBE = 500, 24
 _IS_NONZERO = bytes(map(bool, range(256)))
 _COPY_FLAGS = {bytes(n >> bit & 1 for bit in range(6)): bytes([0x80 | n]) for n in range(64)}
@@ -100,7 +100,7 @@ def instructions_of(delta: bytes) -> Iterator[tuple[int | None, int]]:
     while position < end:
         instruction = delta[position]
         position += 1
-        if not instruction & 0x80:  # an insertion of so many bytes, which follow
+        if not instruction & 0x80:  # an insertion of that many bytes, which follow
             yield None, instruction
             position += instruction
             continue

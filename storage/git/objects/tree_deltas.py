@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from quorepo.storage.git.objects.deltas import instructions_of
 
-# What is kept in all, in numbers of 4 bytes; a place in the table takes as much as some 30 of them.
+# The cache's total size, in units of 4 bytes; each key takes about 30 units.
 _KEPT_MAX = 1_000_000
 _KEY_COST = 30
 _RUN_ENTRIES_MIN = 2  # a run has a first and a last entry
@@ -31,7 +31,7 @@ class StoredTree(NamedTuple):
     """How a tree is stored in a pack: whole, or as a delta against a base tree."""
 
     name: TreeName
-    base: TreeName | None  # None: it lies there whole
+    base: TreeName | None  # None: it is stored whole
     delta: bytes
 
 
@@ -132,7 +132,7 @@ def outline_of(
     """Summarizes a tree that is stored as a delta, parsing only the entries that the delta did not
     copy whole from its base.
 
-    `entry` matches one entry. None: something else lies between two runs.
+    `entry` matches one entry. Returns None if the bytes between two runs are not whole entries.
     """
     new: list[Entry] = []
     borders: list[Entry] = []

@@ -13,9 +13,9 @@ from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT
 
-_LAST_MAX = 200  # trees: a new one is the next one's parent, mostly
+_LAST_MAX = 200  # trees; one commit's tree is usually compared again for its neighbor
 
-Replaced = dict[bytes, list[tuple[int, bytes]]]  # by name: (what sort of thing, object id)
+Replaced = dict[bytes, list[tuple[int, bytes]]]  # by name: (`version_kind`, object id)
 
 _MODES = (b"100644", b"40000", b"100755", b"120000")  # of today's git; others are read in full
 _MODE_END = re.compile(rb"[0-7](?: |\Z)")
@@ -92,7 +92,7 @@ class TreeEntries:
         for entry in before:
             _replace(replaced, *entry)
         # A merge differs from one parent by all that the other one brought: of the further ones
-        # only the same names are looked at.
+        # only the same names are compared.
         for base in bases[1:]:
             for entry in list(changed):
                 found = self._named(base, entry[1])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.workers.excerpts import Excerpt
 
-_SEARCHES_MAX = 16  # so many searches through a tree's bytes take as long as parsing it
+_SEARCHES_MAX = 16  # this many searches through a tree's bytes take as long as parsing it
 
 
 class FindEntries(Excerpt[list[tuple[bytes, bytes] | None]]):

@@ -22,7 +22,7 @@ BAND_PACK = 1
 BAND_PROGRESS = 2
 BAND_ERROR = 3
 
-# An empty frame of band 1: git and all clients skip it; proxies see that the connection lives.
+# An empty frame of band 1: git and all clients skip it; proxies see that the connection is alive.
 KEEPALIVE = b"0005\x01"
 # With sideband-all, band 1 carries lines before the pack, and git takes an empty line for an error.
 EARLY_KEEPALIVE = b"0005\x02"
@@ -107,7 +107,7 @@ def warning_frames(request: FetchRequest, text: str) -> bytes:
 def error_frames(request: FetchRequest, message: str) -> bytes:
     """Encodes an error in side-band 3, for a fetch whose response has reached the pack.
 
-    Returns b"" for a client without side-band, which can only be cut off.
+    Returns b"" for a client without side-band, which can only be disconnected.
     """
     if not request.side_band:
         return b""

@@ -28,7 +28,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 # A clone sends a want for each ref, and mirrors of Gerrit or GitHub can have 300,000 refs.
 LINES_MAX = 600_000
-# git's serve.c stops looking at prefixes above this number and lists everything.
+# git's serve.c ignores the prefixes above this number and lists everything.
 _PREFIXES_MAX = 65_536
 # `DEFAULT_PACKET_MAX` of git's sideband.h, for the capability `side-band`.
 _SMALL_SIDE_BAND = 1000

@@ -26,10 +26,10 @@ _TYPES = {b"commit": COMMIT, b"tree": TREE, b"blob": BLOB, b"tag": TAG}
 class ObjectFilter:
     """The filter of a partial clone: the objects to omit unless the client names them as wants.
 
-    `blob_bytes_limit`: blobs of at least so many bytes are left out (0 = all of them).
+    `blob_bytes_limit`: blobs of at least this many bytes are left out (0 = all of them).
     `tree_depth`: trees and blobs at this depth below a commit's root tree and deeper are left out
-    (0 = all of them). `only_type`: 1 commit, 2 tree, 3 blob, 4 tag; other objects are left out,
-    and 0 leaves out everything. None means no such bound.
+    (0 = all of them). `only_type`: 1 commit, 2 tree, 3 blob, 4 tag; other objects are left out, and
+    0 leaves out everything. None means no such bound.
     """
 
     blob_bytes_limit: int | None = None

@@ -1,10 +1,10 @@
 """Holds all refs of a repository at one revision as pre-encoded `ls-refs` lines, ready to send to
 clients.
 
-The refs lie in sorted blocks of about `_BLOCK_ROWS`, each encoded once as the lines of `ls-refs`.
-The table of the next revision shares every block in which nothing changed. So the first read after
-a push costs as much as the push changed, however many refs there are. A table that is read from its
-file (`ref_table_file.py`) is parsed only when a row is needed.
+The refs are stored in sorted blocks of about `_BLOCK_ROWS`, each encoded once as the lines of
+`ls-refs`. The table of the next revision shares every block in which nothing changed. So the first
+read after a push costs as much as the push changed, however many refs there are. A table that is
+read from its file (`ref_table_file.py`) is parsed only when a row is needed.
 
 Immutable; threads may share it.
 """
@@ -39,9 +39,9 @@ _PARSED_BLOCKS_MAX = 128  # that a `RefMap` keeps: about 4 MiB, twice the size o
 class ListingFormat(Enum):
     """The wire format of a ref listing: whether and where it shows peeled tags."""
 
-    PLAIN = "plain"  # without what tags lead to
+    PLAIN = "plain"  # without peeled values
     PEELED = "peeled"  # protocol v2: at the end of a tag's line
-    V0 = "v0"  # in a line of its own, behind the tag's
+    V0 = "v0"  # in a line of its own, after the tag's
 
 
 class RefBlock:

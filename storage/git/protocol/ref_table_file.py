@@ -1,7 +1,7 @@
 """Stores a table of refs in a file, to speed up the first read after a start.
 
 The header names the repository, revision and state file that the table came from, and a checksum
-shows that the file is whole. The reader applies later changes or builds a new table. The file may
+shows that the file is intact. The reader applies later changes or builds a new table. The file may
 be deleted at any time.
 """
 

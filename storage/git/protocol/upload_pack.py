@@ -67,7 +67,7 @@ def resolve_wanted_refs(
     """Returns the request with its `want-ref` lines turned into wants. `resolve` gives the object
     id of a full name or HEAD; None where this client sees no such ref.
 
-    Raises NotFound, in git's words, for a ref that is not there (any more).
+    Raises NotFound, in git's words, for a ref that does not exist, or no longer does.
     """
     if not request.want_refs:
         return request

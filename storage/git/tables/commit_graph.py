@@ -60,9 +60,9 @@ _PARSED_BYTES_MAX = 32 * 1024 * 1024  # of one repository's graphs, outside the 
 _COMMIT_BYTES, _COPIED_BYTES, _MAPPED_BYTES = 400, 170, 11_000
 _PARENTS_PER_STEP = 10  # of a read budget
 _SCANNED_AT_ONCE_MAX = 100
-_SCANNED_IDS_MAX = 128  # a search in so many bytes takes as long as one step of a bisection
+_SCANNED_IDS_MAX = 128  # a search in this many bytes takes as long as one step of a bisection
 _GENERATION_MAX = (1 << 64) - 1
-# A step of a walk looks at all parents of a commit, so only workers walk past one that has more.
+# A step of a walk visits all parents of a commit, so only workers walk past one that has more.
 _WALKED_PARENTS_MAX = 100
 _PARENTS_MAX = 50_000  # of a commit above `OBJECT_BYTES_MAX`, outside the workers
 _HEADERS_BYTES = 16 * 1024  # of nearly every commit, with its signature
@@ -294,7 +294,7 @@ def _scan(objects: PackSet, pack: PackFile, bytes_max: int) -> CommitGraph:
 
     graph = CommitGraph(scan_commits(objects, pack, bytes_max))
     if not _is_heavy(pack, graph):
-        # Kept at once, so that a read whose budget ends at a later pack has still made progress.
+        # Cached now, so that a read whose budget ends at a later pack has still made progress.
         _scanned[pack.shared] = graph.parsed
         pack.shared.account_memory(graph.parsed_bytes)
     return graph
@@ -425,7 +425,9 @@ class ParseCommit(Excerpt[Commit]):
 def _assign_generations(
     found: Sequence[dict[bytes, Commit]], known: Sequence[Callable[[bytes], Commit | None]]
 ) -> None:
-    """Give every commit in `found` its generation; parents may lie in any of them or in `known`."""
+    """Assigns every commit in `found` its generation; parents may be in any of them or in
+    `known`.
+    """
     generations: dict[bytes, int] = {}
     unknown: dict[bytes, Commit] = {}
     for commits in found:

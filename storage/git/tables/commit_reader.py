@@ -23,15 +23,15 @@ from quorepo.storage.workers.excerpts import start_of
 
 # About 400 bytes each.
 COMMITS_CACHED_MAX = 250_000
-_PARENTS_PER_COMMIT = 5  # so many take as much memory as a commit
+_PARENTS_PER_COMMIT = 5  # this many take as much memory as a commit
 
 
 class CommitCache(dict[bytes, Commit]):
     """Caches parsed commits by id, for history walks.
 
     `kinds` caches the types of the objects that walks start from, and `tags` the targets of tags.
-    `trees` caches the offsets at which each tree's entries end, which speeds up `TreeChanges`.
-    The parents of octopus merges take as much memory as `extra` more commits.
+    `trees` caches the offsets at which each tree's entries end, which speeds up `TreeEntries`. The
+    parents of octopus merges take as much memory as `extra` more commits.
     """
 
     def __init__(self) -> None:

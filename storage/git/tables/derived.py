@@ -84,8 +84,8 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
     """Stores a lookup table that was computed from the pack, such as its commit graph, without an
     fsync. Its checksum reveals a power cut's damage.
 
-    First ask `is_sound` of the packs that gave the content. A file that was made from damaged bytes
-    has a right checksum, outlives the healing, and travels to forks, nodes and backups.
+    First check the source packs with `is_sound`. A file that was computed from damaged bytes has a
+    valid checksum, survives the pack's repair, and spreads to forks, nodes and backups.
     """
     path = _path(pack, kind)
     try:
@@ -104,7 +104,7 @@ def link_derived(layout: GroupLayout, pack: PackFile, holder_id: str) -> None:
     for paths in (layout.pack_paths, layout.deleted_pack_paths):
         other = paths(holder_id, pack.digest)[0]
         for kind in (ROOTS_KIND, COMMITS_KIND, ENTRIES_KIND, CHANGES_KIND):
-            with contextlib.suppress(OSError):  # it exists already, or will be derived
+            with contextlib.suppress(OSError):  # it already exists, or will be derived
                 os.link(derived_path(other, pack.digest, kind), _path(pack, kind))
 
 
@@ -131,7 +131,7 @@ def _path(pack: PackFile, kind: str) -> Path:
 
 
 def _sweep(folder: Path, packs: Path) -> None:
-    """Remove what belongs to packs that are gone, and what was never finished."""
+    """Deletes the derived files of packs that are gone, and unfinished temporary files."""
     for path in folder.glob(f"{DERIVED_PREFIX}*"):
         digest = path.name.removeprefix(DERIVED_PREFIX).partition(".")[0]
         with contextlib.suppress(FileNotFoundError):  # another process sweeps, too

@@ -21,7 +21,7 @@ _types: WeakKeyDictionary[SharedPack, bytes] = WeakKeyDictionary()
 
 def entry_types(objects: PackSet, pack: PackFile) -> bytes:
     """Returns the object types (1-4) of the entries of a pack of `objects`, in order of offset. A
-    delta is what its base is.
+    delta has the type of its base.
     """
     types = _types.get(pack.shared)
     if types is None:

@@ -111,4 +111,4 @@ class FileCheck:
         elif file.checksum is None:
             discard_derived(file.path)
         else:
-            file.path.unlink(missing_ok=True)  # the next request builds the answer again
+            file.path.unlink(missing_ok=True)  # the next request builds the response again

@@ -44,8 +44,8 @@ class RefValues(Struct):
 
     epoch: Epoch
     oids: list[bytes]
-    walk_s: float = 0.0  # after which `ReachabilityCheck` gives up its walk
-    verdicts: dict[bytes, bool] = field(default_factory=dict)  # of the objects where it gave up
+    walk_s: float = 0.0  # after which `ReachabilityCheck` stops its walk
+    verdicts: dict[bytes, bool] = field(default_factory=dict)  # for the objects it stopped at
 
 
 class ReachabilityWalk:
@@ -60,7 +60,7 @@ class ReachabilityWalk:
 
     def __init__(self) -> None:
         self.found: set[bytes] = set()
-        self._unread: list[bytes] = []  # found; the walk has yet to look at them
+        self._unread: list[bytes] = []  # found; the walk has yet to read them
         self._commits: list[tuple[int, tuple[bytes, ...]]] = []  # heap of (-generation, parents)
         self._trees: deque[bytes] = deque()
         self._entered: set[bytes] = set()

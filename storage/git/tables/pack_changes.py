@@ -3,11 +3,11 @@ fetches, logs and blame from reading trees.
 
 Owns the derived file `objects/info/quorepo-<digest of the pack>.changes4` (`derived.py`): for each
 commit its own entry and those of the trees and files that none of its parents has at the same path,
-each with what stood there before. With it a fetch of a thousand commits is a union of a thousand
-short lists, and no tree is read; a blame finds the versions of a file by it. The file also has the
-hashes of the paths that differ from a commit's first parent, for the history of a path, and the
-offset and base of each entry, for a clone with gaps. `pack_changes_build.py` makes it; without it
-all is answered from the trees.
+each with the previous version at that path. With it a fetch of a thousand commits is a union of a
+thousand short lists, and no tree is read; a blame finds the versions of a file by it. The file also
+has the hashes of the paths that differ from a commit's first parent, for the history of a path, and
+the offset and base of each entry, for a clone with gaps. `pack_changes_build.py` makes it; without
+it, readers fall back to reading trees.
 
 The *number* of an entry is its place in the order of the file. The *rank* of a commit is its place
 in the order of generation, so parents come first. A commit is *complete* when all that it changed
@@ -41,7 +41,7 @@ CHANGES_OBJECTS_MIN = 2000
 SMALL_CHANGES_OBJECTS_MIN = 64
 NOTHING = 0xFFFFFFFF
 INCOMPLETE, COMPLETE, EXHAUSTIVE = 0, 1, 2  # tables of 0.14.0 and earlier have no EXHAUSTIVE
-ANY_PATH = 0  # in the place of the hashes of too many paths
+ANY_PATH = 0  # replaces the hashes of a commit that changed too many paths
 
 _MAGIC = b"QUOCHG\0\4"
 # Magic, pack digest, checksum, byte order, then counts: commits, entries, items, extras, paths.
@@ -343,9 +343,10 @@ class PackChanges:
         """Returns the previous version of a tree or blob that a commit changed; both versions are
         pack entry numbers, and `rank` is the commit's topological index.
 
-        NOTHING if it replaced nothing, or if the table cannot tell. An object is listed once, with
-        its predecessor at one path, even if the commit has put it or its folder at several paths.
-        So the table tells only if the commit has one parent, and an object for each changed path.
+        NOTHING if it replaced nothing, or if the table does not determine it. An object is listed
+        once, with its predecessor at one path, even if the commit has put it or its folder at
+        several paths. So the result is known only if the commit has one parent, and an object for
+        each changed path.
         """
         low, high = self._starts[rank], self._starts[rank + 1]
         start, end = self._path_starts[rank], self._path_starts[rank + 1]

@@ -1,7 +1,7 @@
 """Builds the table of the objects that each commit of a pack changed (`pack_changes.py`).
 
-Owns the comparison of each commit's trees with those of all its parents, wherever they lie. It
-reads every tree of the pack once, about 50 µs each, so it belongs into a background job.
+It compares each commit's trees with those of all its parents, in whichever pack they are. It reads
+every tree of the pack once, about 50 µs each, so it belongs in a background job.
 """
 
 from __future__ import annotations

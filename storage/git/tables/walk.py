@@ -110,8 +110,8 @@ def wants_reach_common(
     """Returns whether every want reaches a common commit, so that more haves would gain nothing.
 
     git's `ok_to_give_up`: a parent of a common commit is common too, and nothing older than the
-    oldest common commit is looked at. False when that takes more than `visits_max` visits: the
-    client then continues until it says `done` by itself.
+    oldest common commit is visited. Returns False when that takes more than `visits_max` visits:
+    the client then continues until it says `done` by itself.
     """
     if not common:
         return False
