@@ -51,14 +51,16 @@ class PackPin(Protocol):
     source: str  # hit, shared or built
 
     async def check_capacity(self) -> None:
-        """Raises Unavailable if all fetch slots are taken and their queue is full."""
+        """Raises Unavailable if the node's limit on concurrent fetch jobs is reached and their
+        queue is full.
+        """
 
     async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> ResponsePack:
         """Builds the pack for a fetch, or waits for an identical build that is already running."""
 
     async def narrow(self) -> None:
-        """Moves a fetch to an entry of the pack cache that it shares only with fetches that see the
-        same refs and stored packs (`view_digest`).
+        """Switches this fetch to a more specific key in the pack cache, which it shares only with
+        fetches that see the same refs and stored packs (`view_digest`).
         """
 
     async def drop(self) -> None:
@@ -151,7 +153,9 @@ class EdgePackPin:
         return not (self._cache.get(self._key) or self._cache.is_building(self._key))
 
     async def check_capacity(self) -> None:
-        """Raises Unavailable if all fetch slots are taken and their queue is full."""
+        """Raises Unavailable if the node's limit on concurrent fetch jobs is reached and their
+        queue is full.
+        """
         self._builds.slots.check_capacity()
 
     async def build(self, packs: PackSource, prepare: Prepare, notify: Notify) -> ResponsePack:
@@ -179,8 +183,8 @@ class EdgePackPin:
         return self.answer
 
     async def narrow(self) -> None:
-        """Moves a fetch to an entry of the pack cache that it shares only with fetches that see the
-        same refs and stored packs (`view_digest`).
+        """Switches this fetch to a more specific key in the pack cache, which it shares only with
+        fetches that see the same refs and stored packs (`view_digest`).
         """
         self._key += self._seen
         self._held.enter_context(self._cache.using(self._key))

@@ -33,7 +33,9 @@ class Command:
     cached: SmallReply | None  # the cached reply to an identical request
 
     def bypass_reply_cache(self) -> None:
-        """Makes the request neither use a cached reply nor store its own."""
+        """Makes this upload-pack request neither read from nor write to the cache of small fetch
+        responses.
+        """
         self.reply_key = None
         self.cached = None
 

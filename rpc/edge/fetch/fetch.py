@@ -51,7 +51,8 @@ class Fetches(FetchDependencies):
         may_be_old: bool = False,
         notify: Notify | None = None,
     ) -> Advertisement:
-        """Begins a fetch: returns the refs, or in protocol 2 the capabilities without `preamble`.
+        """Returns the advertisement that begins a fetch: `preamble` and the refs, or in git's
+        protocol 2 only the capabilities.
 
         `may_be_old`: the client is served without a majority, too (`StaleReads`).
         `notify` writes to the client's terminal, if the protocol has a channel for that.
@@ -68,7 +69,7 @@ class Fetches(FetchDependencies):
         """Sends the capabilities of protocol 2, with keepalives while a new mirror makes its first
         download.
 
-        Otherwise `ls-refs` would wait for that run, and its answer has no room for a keepalive.
+        Otherwise `ls-refs` would wait for that run, and its response cannot carry a keepalive.
 
         Raises:
             NotFound, Unavailable: nothing was written to `reply`.

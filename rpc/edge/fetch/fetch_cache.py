@@ -53,7 +53,9 @@ _hashing = ThreadPoolExecutor(32, "hash")
 
 @dataclass
 class CachedPack:
-    """Describes a cached pack for a fetch. The edge also sends this to its fronts."""
+    """The size and the file ranges of a pack that was built for a fetch and cached. The edge also
+    sends this to its fronts.
+    """
 
     pack_bytes: int
     objects: int
@@ -100,7 +102,9 @@ class ResponsePack(CachedPack):
             yield [FilePart(files[path], start, end) for path, start, end in self.parts]
 
     def note_use(self, view: RepositoryView, queue: CheckQueue) -> None:
-        """Queues the files that this pack was read from for a background integrity check."""
+        """Queues the files from which a fetch's pack was sent for a background check of their
+        checksums.
+        """
         queue.note_packs(view, self.unchecked)
         if self.file_bytes:
             own = StoredFile(self.file, self.file_bytes, self.file_crc32)
@@ -183,7 +187,9 @@ class FetchCache:
         return key in self._builds
 
     def drop(self, key: bytes) -> None:
-        """Evicts a pack and deletes its file, even if requests still use it."""
+        """Removes a pack from the fetch cache and deletes its file, even if requests still use
+        it.
+        """
         answer = self._answers.pop(key, None)
         self._oversized.pop(key, None)
         if answer is not None:
@@ -194,7 +200,7 @@ class FetchCache:
         return {*self._answers, *cast("Iterable[bytes]", self._builds)}
 
     def drop_idle(self, keys: set[bytes]) -> set[bytes]:
-        """Evicts these packs unless they are in use.
+        """Removes the packs with these keys from the fetch cache, unless they are in use.
 
         Returns the keys of those that are still being built or sent.
         """
@@ -246,7 +252,9 @@ class FetchCache:
     async def negotiation(
         self, key: bytes, negotiate: Callable[[], Awaitable[Negotiation]]
     ) -> Negotiation:
-        """Returns the cached negotiation, or calls `negotiate` once for all concurrent requests."""
+        """Returns the cached result of a fetch's want/have negotiation, or calls `negotiate` once
+        for all concurrent requests with this key.
+        """
         known = self._negotiations.get(key)
         if known is not None:
             return known
@@ -259,7 +267,8 @@ class FetchCache:
 
     @contextlib.contextmanager
     def using(self, key: bytes) -> Iterator[None]:
-        """Pins the pack for `key` during the block, even if it exceeds the cache's size.
+        """Pins the pack for `key` in the fetch cache during a `with` block, even if it exceeds the
+        cache's size.
 
         Enter it before `build`: another waiter may finish with the answer before this one wakes.
         """
@@ -393,7 +402,9 @@ class FetchFiles:
         self._folder = data_dir / "tmp"
 
     def clear(self) -> None:
-        """Creates the folder, and deletes the files that an earlier edge process left in it."""
+        """Creates the folder for temporary files, and deletes those that an earlier edge process
+        left in it.
+        """
         # The edge may start before the core, and `parents` would leave the data directory open.
         for folder in (self._folder.parent, self._folder):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -403,5 +414,7 @@ class FetchFiles:
             shutil.rmtree(folder)
 
     def new(self) -> Path:
-        """Returns an unused path in the folder. The caller removes the file."""
+        """Returns an unused path for a temporary file, such as a pack built for a fetch. The caller
+        removes the file.
+        """
         return self._folder / f"fetch-{uuid.uuid4().hex}.pack"

@@ -49,22 +49,25 @@ def has_digest(view: RepositoryView) -> bool:
 
 
 def is_cheap(view: RepositoryView, request: FetchRequest) -> bool:
-    """Returns whether a fetch has so few refs and lines that the event loop may process them."""
+    """Returns whether a fetch request is so short, and its repository has so few refs, that it can
+    be processed on the event loop instead of in a thread.
+    """
     has_few_refs = len(view.refs) <= _CHEAP_REFS_MAX
     return has_digest(view) and has_few_refs and weighted_lines(request) <= _CHEAP_LINES_MAX
 
 
 def weighted_lines(request: FetchRequest) -> int:
-    """Estimates the CPU cost of a fetch request: each object id in it counts 1, and each ref name
-    100.
+    """Estimates the CPU cost of processing a fetch request: each object id in it counts 1, and each
+    ref name 100.
     """
     ids = len(request.wants) + len(request.haves) + len(request.client_shallow)
     return ids + _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
 
 
 def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:
-    """Returns the cache key for the result of a fetch's negotiation. `view` is a `view_digest`, and
-    `former` has the former tips that this caller may want.
+    """Returns the cache key for the result of a fetch's negotiation. `view` is the hash of the
+    repository's refs and packs (`view_digest`), and `former` has the recent old values of refs that
+    this caller may still fetch.
     """
     ignored = _FORM + _UNREAD_BY_WORKERS
     fields = {name: value for name, value in vars(request).items() if name not in ignored}
@@ -72,8 +75,8 @@ def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes])
 
 
 def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
-    """Hashes what a built pack's cache key needs from the repository: its id and, with
-    `include-tag`, its tags.
+    """Hashes the repository's id and, if the fetch uses `include-tag`, its tags: the repository's
+    share of the cache key for a fetch's pack.
 
     The digest also changes when a scrub has replaced a damaged pack, whose bytes an answer may have
     copied.
@@ -87,8 +90,9 @@ def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:
 
 
 def pack_key(source: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Returns the cache key of the pack for a fetch, from the request, its negotiation and the
-    repository's hash `source` (`source_digest`). Only the common haves count.
+    """Returns the cache key of the pack for a fetch, from the request, the result of its
+    negotiation, and `source`, a hash that identifies the repository (`source_digest`). Only the
+    common haves count.
     """
     form = [*pack_options_for(request, negotiation), request.include_tag, request.filter]
     return _digest(

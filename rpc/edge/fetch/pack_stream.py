@@ -21,7 +21,7 @@ from quorepo.storage.packs.fast_zlib import zlib
 
 _HEADER_BYTES = 5
 _PAYLOAD_BYTES = PACKET_BYTES_MAX - _HEADER_BYTES
-_FRAMES, _QUICK_FRAMES = 4, 16  # of one write; to a client that takes them at once
+_FRAMES, _QUICK_FRAMES = 4, 16  # per write; the second for a client that reads without delay
 _BATCH_BYTES = _FRAMES * _PAYLOAD_BYTES
 # Less than that leaves with what comes next, and the end with what comes before it: each write
 # wakes the client.
@@ -34,7 +34,8 @@ _spare: list[bytearray] = []  # quick writes that have left; of the event loop a
 
 
 def small_reply(request: FetchRequest, answer: ResponsePack, before: bytes) -> bytes | None:
-    """Returns the whole response as bytes if the pack is small and has its checksum; else None.
+    """Returns a fetch's whole response as bytes if its pack is small and already ends with its
+    checksum; else None.
 
     A single write saves more than copying the bytes costs.
     Raises DamagedPack: a file is not there any more, or is damaged.
@@ -69,7 +70,7 @@ async def send_pack(
         reply.announce(len(before) + _framed_bytes(request, answer))
 
         held: Bytes = before  # ready, but not written yet
-        is_quick = False  # the client took the last write at once
+        is_quick = False  # the last write did not have to wait for the client
         left = answer.pack_bytes  # after the current piece
         has_full_frames = request.side_band == PACKET_BYTES_MAX
         direct = None  # the reply, if the kernel can send it frames straight from a file

@@ -1,4 +1,4 @@
-"""Lists the parts of the edge that serve clones and fetches."""
+"""Defines `FetchDependencies`, the caches, services and settings that all fetch requests share."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ async def read_ahead(
         loaded = loop.run_in_executor(_threads, _load, following)
         for piece in window:
             yield piece
-            await asyncio.sleep(0)  # a client that takes all at once must not keep the loop
+            await asyncio.sleep(0)  # a fast client must not monopolize the event loop
         await loaded
         window = following
     for piece in window:

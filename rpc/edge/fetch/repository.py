@@ -43,7 +43,8 @@ class ClientOptions:
 
 
 class ServedRepository(abc.ABC):
-    """One request's access to the repository that it fetches from.
+    """The interface through which one fetch request reads its repository, whether that is an
+    ordinary one or a cache of a forge.
 
     A request calls either `advertise`, or `open`, `read_command` and the method for that command.
     """
@@ -150,8 +151,9 @@ class ServedRepository(abc.ABC):
 
 
 def needs_deferred_read_index() -> bool:
-    """Records a git command on the current connection, and returns whether it must get the read
-    index that the capability advertisement skipped.
+    """Returns whether this fetch command must first get a Raft read index, because the capability
+    advertisement on its connection was sent without one. It also records that a command has begun
+    on the connection.
     """
     ctx = current_request()
     if ctx is None or (conversation := ctx.conversation) is None:

@@ -1,5 +1,5 @@
-"""Handles, in the edge, a front process's calls for what a node has only once, such as workers and
-slots.
+"""Handles, in the edge, the calls with which a front uses node-wide resources, such as the worker
+pool and concurrency slots.
 """
 
 from __future__ import annotations

@@ -38,7 +38,9 @@ class ForwardedRefusals(RefusedLogins):
         user: str = "",
         token_id: str = "",
     ) -> None:
-        """Buffers one refused login."""
+        """Buffers one failed login in a front, until the edge collects it for the audit and the
+        log.
+        """
         texts = (via, client, path, why, user, token_id)
         self.kept.append([text.encode(errors="backslashreplace").decode() for text in texts])
 

@@ -46,7 +46,9 @@ class Endpoint(NamedTuple):
 
 
 class Handover:
-    """One end of the socket that carries connections to a front."""
+    """One end of the unix socket over which the edge passes accepted client connections to a front,
+    as file descriptors.
+    """
 
     def __init__(self, channel: socket.socket, memory: int) -> None:
         self.channel = channel
@@ -57,7 +59,9 @@ class Handover:
         self._sent = [0, 0]
 
     def peer_pid(self) -> int:
-        """Returns the id of the process at the other end (unix(7))."""
+        """Returns the id of the process at the other end of the unix socket between the edge and a
+        front (unix(7)).
+        """
         return self.channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
 
     def pending(self, kind: int) -> int:
@@ -67,12 +71,16 @@ class Handover:
         return self._sent[kind] - self.counters[kind]
 
     def load(self) -> int:
-        """Returns the number of the front's clients that are not idle."""
+        """Returns how busy a front is: its running requests plus its connections that are still in
+        their TLS handshake or SSH login.
+        """
         return self.pending(HTTP) + self.pending(SSH) + self.counters[_RUNNING]
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Counts the `with` block as a running request in the front's load."""
+        """Counts one running request in the front's load during a `with` block, so that the edge
+        can balance new connections.
+        """
         self.counters[_RUNNING] += 1
         try:
             yield

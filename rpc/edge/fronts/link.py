@@ -47,7 +47,9 @@ class Message[T](Struct, array_like=True):
 
 
 class Call(Phases):
-    """An incoming call from the other process. It reports its timing phases back to the caller."""
+    """An incoming remote procedure call from the edge to a front, or from a front to the edge. It
+    reports its timing phases back to the caller.
+    """
 
     def __init__(self, link: Link, number: int) -> None:
         super().__init__()
@@ -145,11 +147,15 @@ class Link:
             self.send("release" if is_held and not has_client_left() else "cancel", number)
 
     def notify(self, message: Message[None]) -> None:
-        """Makes a call that gets no answer. Calls start in the order in which they were made."""
+        """Sends a one-way message to the other process (the edge or a front), without waiting for a
+        result. Calls start in the order in which they were made.
+        """
         self.send("call", -next(self._numbers), (type(message).__name__, "", message))
 
     def abandon(self, kind: type[Message[Any]]) -> None:
-        """Cancels the unanswered calls of a kind. Their callers get LinkClosed."""
+        """Cancels all pending calls of one message type to the other process (the edge or a front).
+        Their callers get LinkClosed.
+        """
         for number, waiter in self._waiters.items():
             if waiter.kind is kind and not waiter.result.done():
                 self.send("cancel", number)
@@ -165,7 +171,9 @@ class Link:
             self._writer.write(len(frame).to_bytes(_SIZE_BYTES) + frame)
 
     async def serve(self, handlers: Handlers, failures: Failures) -> None:
-        """Serves calls until the other process ends, and then cancels those that still run."""
+        """Handles the calls from the other process (the edge or a front) until it ends, and then
+        cancels those that still run.
+        """
         by_name = {kind.__name__: (handlers[kind], _decoder(kind)) for kind in handlers}
 
         async def answer(number: int, body: Raw) -> None:

@@ -22,7 +22,9 @@ StopStep = Literal["stop_listening", "close", "flush"]
 
 
 class ChannelData(Message[None]):
-    """The input or output of a relayed SSH command. Empty input is its end."""
+    """A chunk of the input or output of an SSH command that a front relays to the edge. Empty data
+    marks the end of the input.
+    """
 
     channel: int
     data: bytes
@@ -32,7 +34,9 @@ class ChannelData(Message[None]):
 
 
 class RunJob(Message[bytes]):
-    """Runs a job in a worker, and returns its encoded result."""
+    """Asks the edge to run a front's job in a worker process; the result is the job's encoded
+    result.
+    """
 
     order: JobHeader
     job: bytes
@@ -172,7 +176,7 @@ class Report(Message[None]):
 
 
 class GetMetrics(Message[list[MetricSample]]):
-    """Returns the front's metric samples, which are added to the edge's."""
+    """Asks a front for its metric samples, which are added to the edge's."""
 
 
 class GetReaders(Message[bytes]):
@@ -188,8 +192,8 @@ class GetActivity(Message[bytes]):
 
 
 class CancelRequest(Message[bytes]):
-    """Cancels a request, and returns a serialized CancelRequestResponse; empty if the request does
-    not run in this front.
+    """Asks a front to cancel a client's request; the result is a serialized CancelRequestResponse,
+    or empty if the request does not run in that front.
     """
 
     request_id: str
@@ -206,7 +210,9 @@ class ReleasePacks(Message[bool]):
 
 
 class UseCredentials(Message[None]):
-    """Sets a front's credentials for HTTPS. The files may hold some that the edge has refused."""
+    """Gives a front the TLS certificate, key and client CAs to use for HTTPS. The files may hold
+    some that the edge has refused.
+    """
 
     credentials: ServerCredentials
 

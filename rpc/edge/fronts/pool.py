@@ -48,12 +48,14 @@ _DOWN_AFTER = 3
 _START_S = 10.0
 _CLOSE_S = 12.0  # running reads get 10 s
 _SILENT = "has a front that does not answer"
-_ACCEPTS_MAX = 64  # at once
+_ACCEPTS_MAX = 64  # in one batch
 
 
 @dataclasses.dataclass(eq=False)
 class ConnectedFront:
-    """A connected front. Its last reports count for as long as it sends no newer ones."""
+    """The edge's record of one front process that has connected to it: its sockets, load and
+    health. Its last reports count for as long as it sends no newer ones.
+    """
 
     link: Link
     handover: Handover
@@ -66,11 +68,15 @@ class ConnectedFront:
     figures: list[MetricSample] = dataclasses.field(default_factory=list)
 
     def load(self) -> int:
-        """Returns the number of the front's clients that are not idle."""
+        """Returns how busy a front is: the calls that the edge has forwarded to it, its running
+        requests, and its connections that are still in their handshake.
+        """
         return self.calls + self.handover.load()
 
     async def work[T](self, message: Message[T]) -> T:
-        """Calls the front, and counts the call as part of its load. Raises as `Link.call`."""
+        """Sends a call to a front and returns its result, counting the call in that front's load
+        for load balancing. Raises as `Link.call`.
+        """
         self.calls += 1
         try:
             return await self.link.call(message)
@@ -91,7 +97,9 @@ class ConnectedFront:
 
 @dataclasses.dataclass(eq=False, repr=False)
 class Fronts:
-    """The edge's fronts; a node may have none."""
+    """The edge's pool of front processes, among which it balances connections and calls; it may be
+    empty.
+    """
 
     count: int
     shedding: asyncio.Event
@@ -180,7 +188,9 @@ class Fronts:
             _accept(self._ports, listener, pass_on)
 
     def least_busy(self) -> ConnectedFront | None:
-        """Returns the front for a gRPC call, if one is up."""
+        """Returns the running front with the lowest load, to forward a gRPC call to; None if no
+        front is up.
+        """
         return min(self._up(), key=ConnectedFront.load, default=None)
 
     def logins(self) -> int:
@@ -216,13 +226,15 @@ class Fronts:
         return [*self._figures_of_ended, *(one for front in self._fronts for one in front.figures)]
 
     async def readers(self) -> list[PackReaders]:
-        """Returns which revisions each front may be reading."""
+        """Returns, for each front, the repository revisions that its running requests may be
+        reading, whose packs must not be deleted yet.
+        """
         for front, readers in (await self._ask(messages.GetReaders())).items():
             front.readers = readers
         return [PackReaders.FromString(front.readers) for front in self._fronts]
 
     async def activity(self) -> list[GetActivityResponse]:
-        """Returns the activity of each front."""
+        """Returns each front's running requests and its busiest repositories and users."""
         answers = await self._ask(messages.GetActivity())
         silent = GetActivityResponse(nodes=[ActivityNode(problem=_SILENT)])
         return [
@@ -231,7 +243,9 @@ class Fronts:
         ]
 
     async def cancel(self, request_id: str, admin: str) -> CancelRequestResponse | None:
-        """Cancels a front's request; returns None if no front has it. Raises OutcomeUnknown."""
+        """Cancels a client's request that is running in one of the fronts; returns None if no front
+        has it. Raises OutcomeUnknown.
+        """
         answers = await self._ask(messages.CancelRequest(request_id, admin), _ACTION_S)
         if found := b"".join(answers.values()):
             return CancelRequestResponse.FromString(found)
@@ -240,12 +254,16 @@ class Fronts:
         return None
 
     async def release_packs(self, group: int, repository_id: str) -> bool:
-        """Makes all fronts stop protecting a repository from eviction. Returns whether all did."""
+        """Makes all fronts unpin a repository's packs, so that they can be evicted from this node's
+        disk. Returns whether all did.
+        """
         answers = await self._ask(messages.ReleasePacks(group, repository_id), _ACTION_S)
         return all(answers.get(front) for front in self._fronts)
 
     async def stop(self, step: messages.StopStep) -> None:
-        """Makes all fronts take a step of the graceful shutdown."""
+        """Tells all fronts to perform one step of the graceful shutdown, such as closing their
+        connections, and waits for them.
+        """
         self._ports.close()
         await self._ask(messages.Stop(step), _CLOSE_S if step in ("close", "flush") else _ANSWER_S)
         await self.collect_records()

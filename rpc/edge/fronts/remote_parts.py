@@ -139,13 +139,17 @@ class RemoteReadSlots(ReadSlots):
 
     @contextlib.asynccontextmanager
     async def take_for(self, kind: ReadKind, address: str) -> AsyncIterator[None]:
-        """Holds one of the edge's slots during a `with` block."""
+        """Holds one of the edge's concurrency slots for web pages and downloads during a `with`
+        block, for the client at `address`.
+        """
         async with self._link.holding(messages.TakeReadSlot(kind, address)):
             yield
 
 
 class RemoteTransferSlots(TransferSlots):
-    """Counts a front's LFS downloads, which take the edge's slots."""
+    """Limits a front's concurrent LFS downloads by acquiring the edge's slots, so that one limit
+    applies to the whole node.
+    """
 
     def __init__(self, link: Link, metrics: EdgeMetrics) -> None:
         self._link, self._metrics = link, metrics
@@ -158,8 +162,8 @@ class RemoteTransferSlots(TransferSlots):
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RemoteLogins:
-    """Passes a front's logins that need a request to another server on to the edge, which limits
-    those requests.
+    """Forwards to the edge those logins at a front that need an HTTP request to another server,
+    such as a login callback, because the edge rate-limits those requests.
     """
 
     link: Link
@@ -246,8 +250,8 @@ class NoUpstream:
         notify: Notify | None = None,
         refs: Collection[bytes] | None = None,
     ) -> bool:
-        """Returns False, because there is nothing to fetch from upstream. Raises NeedsEdge as
-        `cache` does.
+        """Returns False (not updated), because a front serves only ordinary repositories, which
+        have no upstream server to fetch from. Raises NeedsEdge as `cache` does.
         """
         await self.cache(path)
         return False

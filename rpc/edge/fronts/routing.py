@@ -158,7 +158,9 @@ class SshRouting:
     async def serve(
         self, identity: Identity, session: Session, streams: Streams, notify: Notify
     ) -> int:
-        """Serves or relays one command, and returns its exit status."""
+        """Serves one SSH command, such as git-upload-pack, in this front or relays it to the edge,
+        and returns its exit status.
+        """
         if identity.proof is not None and self._is_local(identity, session.command):
             with self.handover.running():
                 return await self.commands.serve(identity, session, streams, notify)
@@ -178,7 +180,9 @@ class SshRouting:
             del self._relayed[number]
 
     async def write(self, asked: messages.ChannelData, _call: Call) -> None:
-        """Writes a relayed command's output, and waits while its client is slow."""
+        """Sends the SSH client the output of a command that the edge runs for this front, and waits
+        while the client is slow.
+        """
         if (streams := self._relayed.get(asked.channel)) is None:
             raise ConnectionResetError("the client is gone")
         await streams.send(asked.data)

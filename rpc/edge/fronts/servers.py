@@ -38,7 +38,7 @@ class FrontServers:
     traces: Traces | None
 
     def start(self) -> None:
-        """Begins to take connections."""
+        """Starts serving the HTTP and SSH connections that the edge passes to this front."""
         assert self.http.server is not None
         self._endpoints = {HTTP: Endpoint(self.http.server, self.tls)}
         self._adopted = [0, 0]
@@ -53,7 +53,9 @@ class FrontServers:
         self.tls.current = asked.credentials.context("http.tls")
 
     async def stop(self, asked: messages.Stop, _call: Call) -> None:
-        """Takes a step of the edge's shutdown (rpc/node/edge_stop.py)."""
+        """Performs in this front one step of the node's graceful shutdown: stops listening, closes
+        connections, or flushes traces (rpc/node/edge_stop.py).
+        """
         if asked.step == "stop_listening":
             await stop_listening(self.http)
             if self.ssh is not None:

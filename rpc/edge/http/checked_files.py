@@ -82,7 +82,7 @@ class RawObject:
 
     @property
     def repository(self) -> str:
-        """The repository's id."""
+        """The id of the repository that contains the object."""
         return self.view.repository_id
 
     @property

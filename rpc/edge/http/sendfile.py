@@ -64,8 +64,8 @@ async def send_cached(
 ) -> None:
     """Sends a file range that is in the page cache, with `header` before each `payload_bytes`.
 
-    The response is prepared, and has a length. A cancel cuts no frame, because the transport gets
-    the rest of a frame that the socket did not take whole.
+    The response is prepared, and has a length. Cancellation never truncates a frame, because the
+    transport gets the rest of a frame that the socket did not take whole.
 
     Raises: ConnectionError, Unavailable.
     """
@@ -93,7 +93,7 @@ async def send_cached(
 
 
 def _fill(transport: asyncio.Transport, part: FilePart, header: bytes, payload_bytes: int) -> int:
-    """Returns how many bytes of the frames the socket took at once."""
+    """Returns how many bytes of the frames the socket accepted without blocking."""
     sent = 0
     # Mostly the socket is full. The caller's own read and write meet any other error again.
     with contextlib.suppress(OSError), transport.get_extra_info("socket").dup() as connection:

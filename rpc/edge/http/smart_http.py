@@ -158,7 +158,9 @@ class SmartHttp:
         return web.Response(text="ok\n")
 
     async def other(self, request: web.Request) -> web.StreamResponse:
-        """Serves all but smart HTTP: go-import pages, web pages, or an error with advice."""
+        """Serves every request that matches no git route: a go-import page, a web page, or an error
+        with advice.
+        """
         if asks_for_go_import(request):
             return await self._go_imports.page(request)
         if self._pages is not None and (page := await self._pages.serve(request)) is not None:
@@ -475,8 +477,8 @@ class HttpReply(FileReply):
                 await self._response.write(self._gzip.flush(zlib.Z_SYNC_FLUSH) + _EMPTY_BLOCK)
 
     async def refuse(self, error: QuorepoError, preamble: bytes) -> None:
-        """Sends an error in git's protocol, for a response that keepalives have already begun, and
-        closes the connection.
+        """Sends an error in git's protocol and closes the connection, for when the HTTP status
+        cannot report it because keepalives have already begun the response.
         """
         await self.write(preamble + refusal(str(error)))
         await (await self.finish()).write_eof()
@@ -568,7 +570,9 @@ def _preamble(service: str) -> bytes:
 
 
 def _takes_keepalives(request: web.Request) -> bool:
-    """Whether the answer may begin now, as gzip. In HTTP/1.0 a cut answer would pass for empty."""
+    """Whether the response may begin now, as gzip. In HTTP/1.0 a truncated response would be
+    mistaken for an empty one.
+    """
     may_begin = request.content.is_eof() and request.version >= HttpVersion11
     codings = request.headers.get("Accept-Encoding", "").replace(" ", "").split(",")
     return may_begin and "gzip" in codings and request.method != "HEAD"

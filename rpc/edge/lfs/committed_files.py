@@ -52,8 +52,8 @@ class CommittedFiles:
     async def upload(
         self, view: RepositoryView, ref: bytes, made: OperationResult, commit: CommitFiles
     ) -> None:
-        """Stores, as LFS files, the contents that the new commit `made` has replaced with pointers.
-        Raises as `copy_from_source`.
+        """Stores in LFS the contents of the files that a commit made through the API has replaced
+        with LFS pointers. Raises as `copy_from_source`.
         """
         actions = {LfsFile(*pointer): action for action, pointer in made.lfs_files.items()}
 
@@ -68,8 +68,8 @@ class CommittedFiles:
     async def copy_from_source(
         self, view: RepositoryView, ref: bytes, made: OperationResult
     ) -> None:
-        """Copies LFS files from the other repository that an operation, such as a merge from a
-        fork, takes commits from: those that the commits added to `ref` point to, if it has them.
+        """Copies the LFS files that an operation's new commits on `ref` point to from the
+        repository that those commits came from, such as the fork in a merge, if it has them.
 
         Raises RefsRefused, and what an upload raises.
         """

@@ -59,7 +59,7 @@ class OpenFile:
     def __init__(self, layout: GroupLayout, oid: bytes, size: int) -> None:
         """Blocks. Raises DamagedPack if the file is gone or has another size."""
         self.layout, self.oid, self.size = layout, oid, size
-        self.held: bytes | None = None  # a small file is read at once, and closed
+        self.held: bytes | None = None  # a small file is read whole, and closed
         # A thread may outlive a cancelled reader, and must not meet a descriptor that was reused.
         self._lock = threading.Lock()
         try:
@@ -109,8 +109,10 @@ class OpenFile:
                 yield await asyncio.to_thread(self._read, offset, count)
 
     async def send_to(self, connection: int, start: int, end: int) -> int:
-        """Sends as many of these bytes as a non-blocking socket takes, and returns their count.
-        Close the file before the socket. Raises DamagedPack, ConnectionError."""
+        """Sends as much of the LFS file's bytes from `start` to `end` as the non-blocking socket
+        `connection` accepts, and returns their count. Close the file before the socket. Raises
+        DamagedPack, ConnectionError.
+        """
         return await asyncio.to_thread(self._send, connection, start, end)
 
     def _read_cached(self, offset: int, count: int) -> bytearray | None:

@@ -73,7 +73,8 @@ class LfsLocks:
         force: bool = False,
         request_id: bytes | None = None,
     ) -> LockRow:
-        """Removes the lock with this id or path. Another user's lock needs `force`, and an admin.
+        """Removes the Git LFS lock that has this id, or that is on this file path. Another user's
+        lock needs `force`, and an admin.
 
         Raises: as `lock`; NotFound, PermissionDenied.
         """
@@ -168,5 +169,5 @@ def _check_path(path: str) -> None:
 
 
 def _text(asked: str) -> str:
-    """Makes a client's text valid UTF-8, and cuts it just above the longest path allowed."""
+    """Makes a client's text valid UTF-8, and truncates it just above the longest path allowed."""
     return asked[: _PATH_BYTES_MAX + 1].encode(errors="replace").decode()

@@ -34,7 +34,7 @@ from quorepo.storage.moments import split_address
 Operation = Literal["download", "upload"]
 
 SCHEME = "Transfer "
-# git-lfs gets the links of 100 files at once, and asks again for a link only eight times.
+# git-lfs gets the links of 100 files per batch, and asks again for a link only eight times.
 _LIFE_S = 24 * 3600
 _CONFIRMATION_MS = 600_000  # a confirmation holds in its period of this length, and in the next
 _NEW_KEY_S = 3.0  # how long a caller waits for the cluster's first key
@@ -137,7 +137,8 @@ class TransferTokens:
         return derived_key(directory.session_key(secret), b"LFS confirmations %a" % (terms,))
 
     async def holder(self, header: str, path: str, operation: Operation) -> Identity:
-        """Verifies the transfer token in an `Authorization` header, and returns its caller.
+        """Verifies the LFS transfer token in an `Authorization` header, and returns the identity to
+        which it was issued.
 
         Raises: PermissionDenied for another repository or operation, and what `Logins` raises.
         """
@@ -162,8 +163,8 @@ class TransferTokens:
         return await self._logins.by_sealed(presented, path)
 
     def ticket_with_remaining_life(self, header: str) -> Ticket:
-        """Returns the caller's own token with its remaining lifetime, so that a token cannot be
-        used to renew itself.
+        """Returns the LFS transfer token in the `Authorization` header with its remaining lifetime,
+        instead of a new one, so that a token cannot renew itself.
         """
         claims = self._opened(header)
         left_s = 0 if claims is None else claims.ends_s - self._directory.now_ms() // 1000

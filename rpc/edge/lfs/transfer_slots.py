@@ -17,7 +17,7 @@ from quorepo.storage.workers.shares import FairSemaphore
 
 _DOWNLOADS_PER_UPLOAD = 4  # a download holds no buffer, and waits for no other node
 _WAITING_PER_SLOT = 8
-_WAIT_S = 20.0  # git-lfs gives up after 30 s of silence
+_WAIT_S = 20.0  # git-lfs times out after 30 s of silence
 _PATIENCE_S = 1.0  # then a user gets one extra slot, so that long transfers shut nobody out
 _WAITERS = "LFS transfers wait"
 
@@ -39,7 +39,9 @@ class TransferSlots:
 
     @contextlib.asynccontextmanager
     async def take(self, operation: Operation) -> AsyncIterator[None]:
-        """Waits for a slot and holds it. Raises Unavailable."""
+        """Waits for one of the limited slots for LFS uploads or downloads, and holds it during a
+        `with` block. Raises Unavailable.
+        """
         result = "failed"
         try:
             async with contextlib.AsyncExitStack() as stack:

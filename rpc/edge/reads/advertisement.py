@@ -46,7 +46,9 @@ def is_blank_sha1(view: RepositoryView) -> bool:
 
 
 def push_client(user_agent: str) -> PushClient:
-    """Classifies a client by its User-Agent, for the object formats that it can be offered."""
+    """Classifies a pushing client by its User-Agent, to decide which object formats (SHA-1,
+    SHA-256) to advertise to it.
+    """
     found = _GIT.match(user_agent)
     version = (int(found[1][:9]), int(found[2][:9])) if found else (0, 0)
     if version < _KNOWS_FORMATS:

@@ -20,7 +20,7 @@ from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 
-READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it gives up
+READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it fails
 FRESH_S = 0.5  # half of the second in which a revocation must reach this node
 OVERLAP_AFTER_S = 0.02
 
@@ -33,8 +33,8 @@ _PAUSE_S_MIN, _PAUSE_S_MAX = 0.005, 0.25
 
 
 def lacks(position: Position, repository_id: str | None) -> bool:
-    """Returns whether this node has yet to apply a committed change of a repository; with None, of
-    any.
+    """Returns whether this node has yet to apply a committed change to the given repository, or to
+    any repository if `repository_id` is None.
     """
     if position.lag is None:
         return False
@@ -43,7 +43,9 @@ def lacks(position: Position, repository_id: str | None) -> bool:
 
 
 class Confirmations:
-    """Asks the core for the read index of all groups. Lives in the edge's event loop."""
+    """Gets the Raft read index of all groups from the core, for linearizable reads. Lives in the
+    edge's event loop.
+    """
 
     def __init__(self, core: Core, groups: Sequence[int]) -> None:
         """The last of `groups` stores the repositories."""
@@ -71,11 +73,12 @@ class Confirmations:
 
     @property
     def is_behind(self) -> bool:
-        """Whether this node still lacked entries at its last read index."""
+        """Whether this node had not yet applied the log up to the last read index that it got."""
         return self._applied_index < self._read_index
 
     async def ask(self, timeout_s: float) -> Position:
-        """Gets a read index, and returns it with the repositories in which this node still lags.
+        """Gets a Raft read index, and returns it with the ids of the repositories whose committed
+        changes this node has yet to apply.
 
         Raises:
             Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
@@ -128,8 +131,8 @@ class Confirmations:
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 
     def prefetch(self) -> None:
-        """Requests a read index in advance if the other nodes are far away, so that requests find a
-        fresh one.
+        """Requests a Raft read index in advance if the latency to the other nodes is high, so that
+        later requests find a recent one.
         """
         if time.monotonic() >= self._near_until and _FAR_S < min(self._took_s) < FRESH_S:
             task = asyncio.create_task(self._prefetch(), name="confirm ahead")

@@ -92,7 +92,7 @@ class Directory:
         self.polls_for_use = True  # else only requests find out that `is_in_use`
 
     def close(self) -> None:
-        """Closes the state file."""
+        """Closes the SQLite database of the directory group."""
         self._nonblocking.close()
         self._reader.close()
 
@@ -131,8 +131,8 @@ class Directory:
         return await self._states.in_thread(lambda: self._reader.read(read))
 
     def changes_after(self, index: int) -> tuple[int, list[AccessChange] | None]:
-        """Returns the changes of users and permissions after a log index, like
-        `access_changes.changes_after`.
+        """Returns the changes to users and permissions that were applied after a log index, in the
+        form of `access_changes.changes_after`.
 
         Later lookups see those changes.
         """
@@ -145,8 +145,8 @@ class Directory:
         return self.remembered(self._resource, path)
 
     def paths_of(self, repository_id: str) -> list[str]:
-        """Returns the paths that name a repository now, even in a cluster without access
-        settings.
+        """Returns the current paths of the repository with this id, even in a cluster without
+        access settings.
         """
         return self.remembered(self._paths_of, repository_id)
 
@@ -158,7 +158,7 @@ class Directory:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the cluster has stored any access settings.
+        """Whether the cluster has stored any access settings, such as users or grants.
 
         False also if this node never had state.
         """
@@ -201,7 +201,9 @@ class Directory:
         return b"%s %d" % (secret, self.rewinds[-1].to_ms) if self.rewinds else secret
 
     def now_ms(self) -> int:
-        """Returns the later of clock and log time, so that a slow clock keeps no token alive."""
+        """Returns the time (Unix ms) for expiry checks: the later of this node's clock and log
+        time, so that a slow clock cannot keep an expired token valid.
+        """
         clock_ms = self._clock.now_ms()
         if self._log_time_ms > clock_ms + CLOCKS_AGREE_MS and not self.is_cut_off:
             self._check_for_rewind()
@@ -209,7 +211,7 @@ class Directory:
 
     @property
     def age_ms(self) -> int:
-        """How long this node has not heard a majority; 0 while it does.
+        """The milliseconds since this node last reached a majority; 0 while it can reach one.
 
         If the clock was set back since, the age is unknown, and the distance counts.
         """
@@ -224,18 +226,22 @@ class Directory:
 
     @property
     def is_due(self) -> bool:
-        """Whether the last read index is too old, so that `confirm` must precede a check of
-        rights.
+        """Whether this node's last read index is so old that it must get a new one (`confirm`)
+        before it checks permissions.
         """
         return time.monotonic() > max(self._fresh_until, self._states.confirmations.fresh_until)
 
     async def confirm(self) -> None:
-        """Waits until this node has every acknowledged change, or knows that it is cut off."""
+        """Waits until this node's directory has every acknowledged change, or until the node finds
+        that it cannot reach a majority.
+        """
         if not self.is_cut_off:  # else `watch` asks, and requests need not wait
             await self._ask()
 
     def job(self) -> BackgroundJob:
-        """Returns the job that notes when a majority was last heard, and notices its return."""
+        """Returns the background job that records when this node last reached a majority, and
+        detects when it can reach one again.
+        """
         return BackgroundJob("age of the directory", self._watch, _RETRY_INTERVAL_S, is_vital=True)
 
     async def _watch(self) -> None:
@@ -281,7 +287,7 @@ class Directory:
         try:
             await self._rounds.ask(None, _PATIENCE_S)
         except Unavailable, TimeoutError:
-            if not self._seen_ms:  # this process has heard none
+            if not self._seen_ms:  # this process has never reached a majority
                 self._seen_ms = await self._states.in_thread(self._seen_before)
                 self._log_time_ms = max(self._log_time_ms, self._seen_ms)
             self.is_cut_off = True

@@ -1,4 +1,5 @@
-"""Keeps count of the repositories and files in some folders, as this node's states change.
+"""Tracks the number of repositories and the bytes stored in some folders, for quotas, as this
+node's states change.
 
 A folder is read once, in pages. From then on only the repositories that changed are read: each file
 has a reference count, so a deletion never searches for its other holders. The counts are not
@@ -68,7 +69,7 @@ class FolderUsage:
 
 
 class _Files(msgspec.Struct, frozen=True, gc=False):
-    """A repository's packs or LFS files, and the tallies that count them.
+    """A repository's packs or LFS files, and the folder usages that include them.
 
     There may be a million, so the garbage collector must not visit them.
     """
@@ -118,7 +119,9 @@ class FolderUsageTracker:
         self._seen: tuple[int, Position] | None = None  # of the directory and the storage group
 
     def has(self, folder: str, repository_id: str) -> bool:
-        """Returns whether the repository is counted in the folder."""
+        """Returns whether a repository is included in a folder's count of repositories and
+        bytes.
+        """
         return self.by_folder[folder] in self._packs.get(repository_id, _NO_FILES).tallies
 
     def incomplete(self, folders: Iterable[str]) -> list[str]:
@@ -177,7 +180,7 @@ class FolderUsageTracker:
     def _follow(
         self, directory: Connection, storage: Connection, index: int, then: Position, now: Position
     ) -> bool:
-        """Applies the changes since `then` to the tallies; returns False if they are unknown."""
+        """Applies the changes since `then` to the usages; returns False if they are unknown."""
         moved = moved_since(directory, index)
         changed = changed_since(storage, then, now)
         if moved is None or changed is None:

@@ -31,7 +31,9 @@ _WALK_S = 1.0  # of one job
 
 
 class ForkWalks:
-    """Decides which stored objects the refs of a fork ever reached."""
+    """Determines which objects in a fork's packs were ever reachable from its refs, using workers
+    for long history walks.
+    """
 
     def __init__(
         self, queries: Queries, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits
@@ -59,8 +61,9 @@ class ForkWalks:
     async def with_ref_values[T](
         self, view: RepositoryView, run: Callable[[RefValues], Awaitable[T]]
     ) -> T:
-        """Runs a worker's job that checks whether a fork's present or past refs reach some objects.
-        If the job gives up a long walk, short jobs do that walk and `run` is called again.
+        """Calls `run` with a fork's present and past ref values, for a worker job that checks which
+        objects are reachable from them. If the job gives up a long walk, short jobs do that walk
+        and `run` is called again.
 
         Raises what `with_long_walks` and `run` raise.
         """
@@ -110,7 +113,8 @@ class ForkWalks:
     async def withheld_files(
         self, view: RepositoryView, files: Mapping[bytes, LfsRow]
     ) -> set[bytes]:
-        """Returns the LFS files to hide, because only unreachable objects point to them.
+        """Returns those LFS `files` that must be hidden from the reader of `view`, because only
+        unreachable objects point to them.
 
         A file without a pointer is not withheld, because its commits may live elsewhere. Nor is a
         file that was uploaded to a fork, from those who may read the fork's past.
@@ -165,8 +169,8 @@ class ForkWalks:
     async def unreached(
         self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
     ) -> set[bytes]:
-        """Returns the commits and tags among `oids` that a fork stores and its refs never reached;
-        with `with_contents` also the trees and files.
+        """Returns the commits and tags among `oids` that are in a fork's packs, but were never
+        reachable from its refs; with `with_contents` also such trees and blobs.
         """
         if not view.row.forked_from or not oids:
             return set()
@@ -184,8 +188,8 @@ class ForkWalks:
         return await self.with_long_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """Returns the `oids` that a fork only inherited and never reached, so no ref may point to
-        them.
+        """Returns those `oids` that a fork's refs may not point to: objects that it inherited with
+        its source's packs, but that were never reachable from its own refs.
 
         Pushed objects are allowed because a restore and a push in parts send their objects first
         and set refs later.

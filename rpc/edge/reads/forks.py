@@ -80,8 +80,8 @@ class Forks:
         self._lock = threading.Lock()
 
     def values(self, view: RepositoryView) -> RefValues | None:
-        """Returns the present and past ref values from which a worker checks reachability; None if
-        the view does not hide unreachable objects.
+        """Returns a fork's present and past ref values, the starting points of a worker's
+        reachability check; None if the view does not hide unreachable objects.
         """
         if not view.hides_unreached:
             return None
@@ -89,7 +89,9 @@ class Forks:
             return RefValues(_epoch(view), list(fork.values))
 
     def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-        """Returns the stored `oids` that a fork's refs reach or reached. Raises NeedsLongWalk."""
+        """Returns those stored `oids` that are reachable from a fork's refs, or once were. Raises
+        NeedsLongWalk.
+        """
         fork = self._fork(view)
         if all(oid in fork.reach.found or fork.answers.get(oid, 0) is None for oid in oids):
             return set(oids)
@@ -108,7 +110,9 @@ class Forks:
         return {oid for oid, verdict in verdicts.items() if verdict}
 
     def remember(self, view: RepositoryView, verdicts: Mapping[bytes, bool]) -> None:
-        """Caches a worker's results on which objects the fork's refs reached."""
+        """Caches, for each object in `verdicts`, whether a worker has found it reachable from a
+        fork's present or past refs.
+        """
         with self._current(view) as fork:
             if len(fork.answers) > _ANSWERS_MAX:
                 fork.answers.clear()
@@ -118,7 +122,9 @@ class Forks:
                 fork.answers[oid] = None if is_known else max(known or 0, view.row.counter)
 
     def note_reached(self, view: RepositoryView, oid: bytes) -> None:
-        """Caches an object as reachable, because a caller has found it by its path."""
+        """Caches an object as reachable from a fork's refs, because a caller has found it by its
+        path in a reachable tree.
+        """
         answers = self._fork(view).answers
         if len(answers) > _ANSWERS_MAX:
             answers.clear()

@@ -73,7 +73,7 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
     """
     if not text and view.foreign:
         return view.foreign.oid
-    # Each `^` and `~` looks at an object; the generations of `~N` are counted as they are passed.
+    # Each `^` and `~` reads an object; the generations of `~N` are counted as they are passed.
     history.spend(text.count(b"^") + text.count(b"~"))
 
     def lookup(name: bytes) -> bytes | None:
@@ -172,7 +172,7 @@ class HistoryReads:
         key += f"@{last_repair_ns(view.layout)}"  # nor keep what it read from a damaged pack
         with self._lock:
             self._uses_since_trim += 1
-            if self._uses_since_trim > len(self._caches) // 8:  # a trim looks at all of them
+            if self._uses_since_trim > len(self._caches) // 8:  # a trim scans all of them
                 self._uses_since_trim = 0
                 trim(self._caches, self._cached_bytes_max, Caches.estimated_bytes)
             caches = self._caches.get(key)
@@ -191,8 +191,8 @@ class HistoryReads:
         return checked | (self._reads.forks.reached(own, stored) if own.hides_unreached else stored)
 
     def note_reached(self, view: RepositoryView, oid: bytes) -> None:
-        """Caches an object in a visible commit's tree as reachable, so that reading it needs no
-        walk.
+        """Records that an object is reachable, because it was found in the tree of a visible
+        commit, so that a later read of it needs no reachability check.
         """
         if view.hides_unreached and not view.foreign:
             self._reads.forks.note_reached(view, oid)
@@ -209,7 +209,7 @@ class HistoryReads:
         instead of a worker.
 
         With `small` it is tried on the event loop first, and moves to a reader thread if it is too
-        large; part of `function` then runs twice. Raises ReadTooLarge when it looks at more than
+        large; part of `function` then runs twice. Raises ReadTooLarge when it reads more than
         `budget` commits and trees there.
         """
         if small:

@@ -31,7 +31,9 @@ class JoinedView(RepositoryView):
 
     @property
     def packs(self) -> PackSet:
-        """The objects of both repositories, as one set of packs."""
+        """The packs of the request's repository and of the other repository that it reads from,
+        such as a fork, as one set.
+        """
         if self._joined is None:
             self._joined = self._own.packs.joined(self._source.packs)
         return self._joined

@@ -3,7 +3,8 @@ meanwhile.
 
 Two places ask for packs, so their callers need not: `RepositoryView.packs` raises `NeedsLoad`,
 which `States.in_thread` answers, and the workers' pool runs each job within `held`. Only a request
-that opens packs thus loads or leases them.
+that opens packs thus loads or pins them. A pin is a lease from the core: it expires unless it is
+renewed.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ def _ignore_progress(_text: str) -> None:
 
 
 class Loads:
-    """Loads packs and LFS files from cold storage, and holds leases that prevent their eviction.
+    """Loads packs and LFS files from cold storage, and pins them on this disk against eviction,
+    with time-limited leases from the core.
 
     One per process. `is_pinned` and `is_on_disk` may be called in any thread.
     """
@@ -100,10 +102,10 @@ class Loads:
         self.on_loaded: Callable[[PackSetDescription], None] = lambda repository: None
 
     def is_pinned(self, repository: PackSetDescription) -> bool:
-        """Returns whether a repository's packs are leased (pinned on this disk against eviction),
-        so that they may be opened.
+        """Returns whether a repository's packs are pinned on this disk against eviction, so that
+        they may be opened.
 
-        Counts as a use of their lease.
+        Counts as a use, so that their pin is renewed.
         """
         if not (self.is_on and repository.packs and repository.data_dir == self._data_dir):
             return True  # a preview has links of its own
@@ -123,12 +125,14 @@ class Loads:
         return True
 
     def is_on_disk(self, repository: PackSetDescription) -> bool:
-        """Returns whether all packs are on this disk. Does not count as a use of their lease."""
+        """Returns whether all of a repository's packs are on this node's disk, and not only in cold
+        storage. Does not cause their pin to be renewed.
+        """
         return not self.is_on or _exist(_pack_files(repository, repository.packs))
 
     async def need(self, repository: PackSetDescription, notify: Notify = _ignore_progress) -> None:
-        """Loads a repository's packs from cold storage if needed, and leases them, which pins them
-        on this disk for a while.
+        """Loads a repository's packs from cold storage if needed, and pins them on this disk
+        against eviction for a while.
 
         Call it only after authorization. `notify` gets lines of progress for git. Raises
         Unavailable.
@@ -157,8 +161,8 @@ class Loads:
 
     @contextlib.asynccontextmanager
     async def held(self, repository: PackSetDescription) -> AsyncIterator[None]:
-        """Loads a repository's packs for another process, and keeps them from eviction during the
-        `async with` block.
+        """Loads a repository's packs from cold storage for another process, such as a worker, and
+        protects them from eviction during the `async with` block.
         """
         if not self.is_on:
             yield
@@ -188,7 +192,7 @@ class Loads:
     ) -> None:
         """Loads some of a repository's LFS files from cold storage, without its packs.
 
-        Open them at once, or call `hold_lfs`. Raises Unavailable.
+        Open them immediately, or call `hold_lfs`. Raises Unavailable.
         """
         if not (self.is_on and oids):
             return
@@ -199,31 +203,32 @@ class Loads:
             await self._load(request, map(layout.lfs_path, oids), _ignore_progress)
 
     def hold_lfs(self, group: int, repository_id: str, oids: Collection[bytes]) -> None:
-        """Keeps these LFS files from eviction until the running task ends, by renewing their
-        leases.
+        """Protects these LFS files from eviction until the current asyncio task ends, by renewing
+        their pins.
         """
         if self.is_on and oids and (task := asyncio.current_task()) is not None:
             self._lfs_readers[task] = (group, repository_id), oids
             task.add_done_callback(lambda ended: self._lfs_readers.pop(ended, None))
 
     async def reclaim_space(self, size_bytes: int) -> None:
-        """Has the core evict files until `size_bytes` are free on disk, or it gives up.
+        """Asks the core to evict files to cold storage until `size_bytes` are free on disk, or it
+        stops trying.
 
         Raises Unavailable.
         """
         await self._core.load(core_pb2.LoadRequest(room_bytes=size_bytes or 1), _SPACE_TIMEOUT_S)
 
     def expire_pin(self, group: int, repository_id: str) -> None:
-        """Expires the edge's record that a repository's packs are pinned on this disk, so that the
-        next reader asks the core again.
+        """Forgets that a repository's packs are pinned on this disk against eviction, so that the
+        next reader asks the core to load and pin them again.
         """
         if (lease := self._leases.get((group, repository_id))) is not None:
             lease.until = 0.0
 
     def release(self, group: int, repository_id: str) -> bool:
-        """Drops the lease that pins a repository's packs on this disk, so that they can be evicted.
+        """Unpins a repository's packs on this disk, so that they can be evicted.
 
-        Returns False, and keeps it, if it is in use.
+        Returns False, and keeps them pinned, if they are in use.
         """
         self.is_on = True
         lease = self._leases.get(key := (group, repository_id))
@@ -248,8 +253,8 @@ class Loads:
             self.expire_pin(group, repository_id)
 
     def evicted(self, error: AbsentPack) -> EvictedPack:
-        """Handles a pack that was evicted during a read: expires the leases that listed it as on
-        disk, and returns the error for the client.
+        """Handles a pack that was evicted during a read: forgets that it is pinned on this disk,
+        and returns the error for the client.
         """
         digest = bytes.fromhex(error.metadata["pack"])
         for lease in self._leases.values():
@@ -258,7 +263,8 @@ class Loads:
         return EvictedPack("a pack left this node during the request", next_step=_NEXT_STEP)
 
     def job(self, has_tier: Callable[[], Awaitable[bool]]) -> BackgroundJob:
-        """Returns the job that renews the leases that protect files in use from eviction.
+        """Returns the background job that renews the time-limited pins that protect files in use
+        from eviction.
 
         `has_tier` reads the state. Once enabled, a tier is never disabled.
         """
@@ -272,8 +278,8 @@ class Loads:
         return BackgroundJob("leases", step, _POLL_S, starts_immediately=True, is_vital=True)
 
     async def renew(self) -> None:
-        """Extends the leases that keep files in use from eviction, in one call to the core for each
-        group. Raises Unavailable.
+        """Renews the time-limited pins that protect files in use from eviction, in one call to the
+        core for each group. Raises Unavailable.
         """
         now = time.monotonic()
         requests: dict[int, core_pb2.RenewLeasesRequest] = {}
@@ -289,7 +295,7 @@ class Loads:
             lease.is_used = False
         for (group, _), oids in self._lfs_readers.values():
             request_of(group).lfs_oids.extend(oids)
-        # Idle leases may be used yet, and a failed call is repeated. A grant may bring this closer.
+        # Idle leases may still be used, and a failed call is retried. A new lease may advance this.
         is_idle = not (self._leases or self._lfs_readers)
         self._renew_at = math.inf if is_idle else now + self._renewal_s
         for group, request in requests.items():

@@ -30,11 +30,12 @@ class LongReads:
         self._running: dict[ThreadBudget, str] = {}
 
     def close(self) -> None:
-        """Ends the threads."""
+        """Shuts down the thread pool for expensive reads."""
         self._threads.close(wait=True)
 
     async def run[T](self, budget: ThreadBudget, function: Callable[[], T]) -> T:
-        """Waits for the current request's turn, and calls `function` in a thread.
+        """Runs `function`, an expensive read, in a dedicated thread, after waiting in a queue that
+        is fair among users and repositories.
 
         `function` must read under `budget`. It is called again if it was preempted.
         """

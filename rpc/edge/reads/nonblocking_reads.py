@@ -29,7 +29,9 @@ _REMEMBERED_MAX = 10_000  # paths; about 500 bytes each
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Found:
-    """The database records of a repository path, such as `team/app`, and of its repository."""
+    """The result of looking up a repository path, such as `team/app`: the database rows of the path
+    and of its repository.
+    """
 
     path: PathRow
     row: RepositoryRow
@@ -46,7 +48,7 @@ class _Known(NamedTuple):
 
 
 class NonblockingReads:
-    """Reads this node's SQLite states on the event loop, and gives up if it would have to wait."""
+    """Reads this node's SQLite states on the event loop, and returns None if that would block."""
 
     def __init__(
         self,
@@ -62,18 +64,20 @@ class NonblockingReads:
         self._remembered: dict[str, _Known] = {}
 
     def close(self) -> None:
-        """Closes the state files."""
+        """Closes this reader's connections to the groups' SQLite databases."""
         for reader in self._readers.values():
             reader.close()
 
     def ask[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
-        """Runs `query` on a group's current state; None if that needs a reader thread."""
+        """Runs `query` on a group's SQLite state directly on the event loop; None if it would
+        block, and so needs a thread.
+        """
         reader = self._readers[group]
         return None if reader.version() is None else reader.read(query)
 
     def ask_in_transaction[T](self, group: int, query: Callable[[Connection], T]) -> T | None:
-        """Runs a query of several statements on one version of a group's state; None if that needs
-        a reader thread.
+        """Runs a query of several SQL statements in one read transaction of a group's state, on the
+        event loop; None if it would block, and so needs a thread.
         """
         reader = self._readers[group]
         return None if reader.version() is None else reader.read_together(query)
@@ -81,14 +85,16 @@ class NonblockingReads:
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """Returns the old values of up to `limit` refs that a request changed; None if unknown."""
+        """Returns the old values, by name, of up to `limit` refs that the request with this id
+        changed at the revision `counter`; None if the read would block.
+        """
         return self._readers[group].changed(repository_id, counter, request_id, limit)
 
     def lost_races(
         self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
     ) -> list[bytes]:
-        """Returns the ids of recent requests whose update of a ref had a stale old value; empty if
-        unknown.
+        """Returns the ids of recent requests that failed to update `ref` because their expected old
+        value was out of date; empty if the read would block.
         """
         return self._readers[group].lost_races(repository_id, ref, age_ms, limit)
 
@@ -101,7 +107,9 @@ class NonblockingReads:
     def changes_since(
         self, group: int, known: KnownPacks, changes_max: int
     ) -> RepositoryChanges | None:
-        """Returns a repository's changes since the revision of `known`; None if unknown."""
+        """Returns the changes to a repository's refs and packs since the revision that `known`
+        describes; None if they cannot be determined.
+        """
         return self._readers[group].changes_since(known, changes_max)
 
     def lookup(self, path: str) -> Found | None:

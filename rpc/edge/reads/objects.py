@@ -42,7 +42,9 @@ class Entry:
 
     @property
     def type(self) -> int:
-        """COMMIT (a submodule), TREE or BLOB."""
+        """The type of the object that this tree entry points to: COMMIT (a submodule), TREE or
+        BLOB.
+        """
         if self.mode == GITLINK_MODE:
             return COMMIT
         return TREE if self.mode == TREE_MODE else BLOB

@@ -34,7 +34,9 @@ class Readers:
         self._read_at: int | None = None  # a `change_number`
 
     async def report(self) -> core_pb2.PackReaders:
-        """Returns the oldest revision in use of each repository. Raises Unavailable."""
+        """Returns, for each repository, the oldest revision that this process's requests may be
+        reading. Raises Unavailable.
+        """
         readers = core_pb2.PackReaders(applied_index=self._applied_index)
         for ctx in self._contexts:
             _lower(readers, ctx.counters)

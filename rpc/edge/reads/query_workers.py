@@ -44,7 +44,7 @@ class Queries(Protocol):
 
 
 def anonymous_slots(workers: int) -> int:
-    """Returns how many jobs may run at once for all anonymous callers together."""
+    """Returns how many worker jobs all anonymous callers together may run concurrently."""
     return max(1, workers // 4)
 
 
@@ -74,7 +74,9 @@ class QueryWorkers:
 
     @contextlib.asynccontextmanager
     async def one(self, repository: str = "") -> AsyncIterator[WorkerPool]:
-        """Waits for a worker for one query. Raises Unavailable if too many wait already."""
+        """Waits until a read query may run, with fair queuing by user and repository, and yields
+        the worker pool to run it in. Raises Unavailable if too many wait already.
+        """
         async with contextlib.AsyncExitStack() as stack:
             workers, user = self._workers, user_served()
             with Phase("queue"):

@@ -107,7 +107,9 @@ class Reads:
         return self._settings.hidden_prefixes
 
     def job(self) -> BackgroundJob:
-        """Returns the job that closes deleted packs, because only that frees their disk space."""
+        """Returns the background job that closes open pack files that were deleted, because their
+        disk space is freed only then.
+        """
         step = functools.partial(self.states.in_thread, self.close_removed_packs)
         return BackgroundJob("removed packs", step, REMOVED_PACKS_S)
 
@@ -127,14 +129,16 @@ class Reads:
 
     @contextlib.asynccontextmanager
     async def held(self, path: str) -> AsyncIterator[None]:
-        """Keeps the packs of the repository at a path, if any, loaded until the block ends."""
+        """Loads the packs of the repository at a path, if any, from cold storage, and protects them
+        from eviction during a `with` block.
+        """
         view = await self.find(path) if self.loads.is_on else None
         async with self.loads.held(view.describe()) if view else contextlib.nullcontext():
             yield
 
     def are_open(self, view: RepositoryView, *, with_graph: bool) -> bool:
-        """Returns whether the packs of a view, and the graph of its commits, can be read without
-        waiting. If not, a thread opens them for the next request.
+        """Returns whether a repository view's packs, and with `with_graph` its commit graph, are
+        open, so that reading them does not block. If not, a thread opens them for the next request.
 
         Raises DamagedPack.
         """
@@ -176,7 +180,8 @@ class Reads:
         return [oid for oid in oids if oid in packs]
 
     def lookup(self, path: str) -> RepositoryView | None:
-        """Returns a view without refs of the repository at a normalized path, or None. Blocks.
+        """Returns a view of the repository at a normalized path that has its metadata and packs,
+        but not its refs; None if there is none. Blocks.
 
         A ref update needs only its row and objects; refs may be many and change with every call. It
         reads this node's state, so `confirm` first.
@@ -211,8 +216,8 @@ class Reads:
     def synthetic_view(
         self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
     ) -> RepositoryView:
-        """Builds a temporary repository view, as for a preview, whose packs belong to no stored
-        repository and stay out of the shared caches.
+        """Builds a view of a repository that is not in the state, such as the preview of a pending
+        push, from the given refs and packs, without using the shared caches.
         """
         packs = PackCache(cache_bytes_max=_SYNTHETIC_CACHE_BYTES_MAX, needs_budget=True)
         peeled = PeeledCache(_PEELED_MAX)
@@ -335,7 +340,8 @@ class Reads:
             finding.exception()  # all who waited for it may have left
 
     def cached(self, path: str) -> RepositoryView | None:
-        """Returns a current view from the cache without blocking; None if that is not possible.
+        """Returns an up-to-date view of the repository at a path from the in-memory cache; None if
+        that is not possible without blocking.
 
         After a small change it updates the view here: a thread would take three times as long.
         """
@@ -365,17 +371,18 @@ class Reads:
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """Returns the old values of up to `limit` refs that a request changed.
+        """Returns the old values, by name, of up to `limit` refs that the request with this id
+        changed at the revision `counter`.
 
         It returns None if it would have to wait for them.
         """
         return self._nonblocking.changed(group, repository_id, counter, request_id, limit)
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
-        """Returns the ids of recent requests, through any node, whose update of a ref had a stale
-        old value.
+        """Returns the ids of recent requests, through any node, that failed to update `ref` because
+        their expected old value was out of date.
 
-        Looks at the repository's last `limit` requests within `age_ms`. Empty if that needs
+        Searches the repository's last `limit` requests within `age_ms`. Empty if that needs
         waiting.
         """
         return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
@@ -383,8 +390,8 @@ class Reads:
     async def former_tips(
         self, view: RepositoryView, oids: Collection[bytes] | None, age_s: float, since_ms: int
     ) -> list[bytes]:
-        """Returns those `oids` that a visible ref recently pointed to before it moved; if `oids` is
-        None, the newest such values.
+        """Returns those `oids` that were recently the value of a visible ref that has since moved;
+        if `oids` is None, the newest such old values.
 
         Recent means within the last `age_s` seconds, and after `since_ms`. Deleted refs do not
         count.
@@ -413,7 +420,8 @@ class Reads:
         return await self.states.in_thread(read)
 
     def check_new_path(self, path: str) -> None:
-        """Raises InvalidArgument if a normalized path brings in a name with invisible characters.
+        """Raises InvalidArgument if a normalized path would create a repository or folder whose
+        name has invisible characters.
 
         Such a name prints like another, but that name's URL, grants and rules miss it. Existing
         repositories and folders stay valid, and so do the names that a restore brings back.

@@ -38,7 +38,9 @@ _STORED_CHANGES_MAX = 1_000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StoredTable:
-    """A ref table, its revision, and the number of changes since it was last written to disk."""
+    """A repository's in-memory sorted table of refs, with its revision and the number of changes
+    since it was last written to disk.
+    """
 
     origin: RefsOrigin
     table: RefTable
@@ -68,7 +70,8 @@ class StoredTable:
 
 
 def to_peel(found: RepositoryChanges) -> set[bytes]:
-    """Returns the new values of changed refs that may be annotated tags.
+    """Returns the object ids to peel after a repository's changes: those new ref values that may be
+    annotated tags.
 
     Verification lets a branch point only to a commit.
     """
@@ -84,7 +87,9 @@ def may_be_tags(refs: Collection[tuple[bytes, bytes | None]]) -> set[bytes]:
 
 
 class RefTables:
-    """Updates and saves the ref tables of one Raft group's repositories. Thread-safe."""
+    """Builds and updates the in-memory sorted tables of refs of one Raft group's repositories, and
+    caches them on disk. Thread-safe.
+    """
 
     def __init__(
         self, reader: StateReader, layout: GroupLayout, pack_cache: PackCache, peeled: PeeledCache
@@ -138,7 +143,9 @@ class RefTables:
         refs: Iterable[tuple[bytes, bytes]],
         peeled: Peeled,
     ) -> StoredTable:
-        """Builds and saves the table of all refs, which are (name, id) in the order of names."""
+        """Builds a repository's in-memory ref table from all its `refs`, (name, id) pairs sorted by
+        name, and saves it to disk if that is worthwhile.
+        """
         table = RefTable.of([(name, oid, peeled.get(oid)) for name, oid in refs], row.object_format)
         origin = RefsOrigin(row.repository_id, row.incarnation, row.counter, generation)
         return self.saved(StoredTable(origin, table, len(table)))
@@ -157,7 +164,9 @@ class RefTables:
     def peel_without_load(
         self, repository: PackSetDescription, oids: set[bytes], source_id: str | None
     ) -> Peeled:
-        """Peels the tags that need no load from cold storage, and leaves out the rest."""
+        """Peels those tags among `oids` that can be read without loading packs from cold storage,
+        and omits the rest.
+        """
         found = self._peeled.known(oids)
         if left := oids - found.keys():
             more = peel_without_load(repository, left, self._pack_cache, source_id or "")

@@ -133,8 +133,8 @@ class RepositoryView:
 
     @property
     def hides_unreached(self) -> bool:
-        """Whether unreachable objects are hidden, as in a fork, or from a reader who may not see
-        the past.
+        """Whether this view hides the objects that its refs do not reach, as it does in a fork, and
+        for a reader who may not see the repository's past.
         """
         return bool(self.row.forked_from or self.since_ms)
 
@@ -177,12 +177,16 @@ class RepositoryView:
 
     @property
     def known_packs(self) -> KnownPacks:
-        """This revision's list of packs, so that a later revision need only read the difference."""
+        """The repository's list of packs at this revision, from which the view of a later revision
+        is built by reading only the changes.
+        """
         return KnownPacks(self.row, self._generation, self.pack_rows)
 
     @property
     def packs(self) -> PackSet:
-        """All objects at this revision. Opens pack indexes, and raises as `require_pinned`."""
+        """The repository's open packs, which contain all its objects at this revision. Opens pack
+        indexes, and raises as `require_pinned`.
+        """
         self.require_pinned()
         packs = self._packs
         if packs is not None:  # who has the lock may hold it for long
@@ -209,7 +213,9 @@ class RepositoryView:
 
     @property
     def held_packs(self) -> int:
-        """How many packs this view holds open: its own, or those of an earlier view."""
+        """The number of pack files that this view keeps open, which it may have taken over from an
+        earlier view of the repository.
+        """
         held = self._packs or self._packs_before
         return 0 if held is None else len(held.packs)
 
@@ -219,8 +225,8 @@ class RepositoryView:
         return held is not None and held.holds_any(packs)
 
     def counted_parts(self) -> list[MemoryAccounted]:
-        """Returns the Python objects of the view's open packs whose memory counts against the limit
-        on open packs.
+        """Returns the in-memory data structures of this view's open packs, whose size counts
+        against the memory limit for open packs.
         """
         held = self._packs or self._packs_before
         return [] if held is None else held.counted_parts()
@@ -231,8 +237,9 @@ class RepositoryView:
         self.is_being_opened = False
 
     def close_packs_if_repaired(self) -> None:
-        """Releases the packs if a damaged pack was replaced since they were opened. Running reads
-        keep their packs."""
+        """Closes this view's pack files if a damaged pack was repaired since they were opened, so
+        that the next reader opens the repaired file. Running reads keep their packs.
+        """
         if self._packs is not None and self._packs_last_repair_ns != last_repair_ns(self.layout):
             self.close_packs()
 
@@ -302,8 +309,8 @@ class RepositoryView:
         return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
-        """Calls `encode` on the refs that git clients may see, and caches the result under `key`
-        for the life of this view.
+        """Encodes the refs that git clients may see with `encode`, as for a ref advertisement, and
+        caches the bytes under `key` for the life of this view.
         """
         if key not in self._encoded:
             self._encoded[key] = encode(self.git_view())
@@ -311,7 +318,7 @@ class RepositoryView:
 
     def has_encoded(self, key: str) -> bool:
         """Returns whether an encoding of the refs, such as an advertisement, is cached under `key`,
-        so that `encoded` returns at once.
+        so that `encoded` returns immediately.
         """
         return key in self._encoded
 
@@ -327,7 +334,8 @@ class RepositoryView:
     def past_state(
         self, incarnation: int, counter: int, head: bytes, former: Mapping[bytes, bytes | None]
     ) -> PastState:
-        """Builds the repository's state at an earlier revision, from the former values of its refs.
+        """Builds the repository's metadata and refs at the earlier revision (`incarnation`,
+        `counter`), from `former`, the old values of the refs that have changed since.
 
         Reads packs.
         """
@@ -377,7 +385,7 @@ class PastView(DerivedView):
 
 
 class SelectedView(DerivedView):
-    """A repository view limited to the refs that one client of a forge's cache may use, sorted by
+    """A view of a cache of a forge that has only the refs that one client may use, sorted by
     name.
     """
 

@@ -1,4 +1,6 @@
-"""The interface through which reads update mirrored folders; see `mirrors/freshness.py`."""
+"""The interfaces through which a read updates a mirror or a cache from its upstream server; see
+`mirrors/freshness.py`.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ class Cache(Protocol):
         """
 
     async def refs(self, prefixes: Collection[bytes]) -> RefsView:
-        """Returns at least the forge's refs with these prefixes; without any, all."""
+        """Returns the upstream forge's refs that begin with one of `prefixes`, and possibly more;
+        all refs if `prefixes` is empty.
+        """
 
     async def prepare(self, request: FetchRequest) -> tuple[RepositoryView, FetchRequest]:
         """Downloads from the forge the objects that a fetch needs and the cache lacks.
@@ -71,7 +75,9 @@ class Sources(Protocol):
         """
 
     def is_partial(self, path: str) -> bool:
-        """Returns whether a repository holds only what the readers of a cache have asked for."""
+        """Returns whether the repository at a path is a cache of a forge, which has only the
+        objects that its clients have requested.
+        """
 
     async def refresh(
         self,
@@ -94,8 +100,8 @@ class Sources(Protocol):
         """
 
     def corrected(self, path: str, listing: list[bytes]) -> list[bytes]:
-        """Corrects a mirror's `ls-refs` response for refs that it failed to update, if its folder
-        must not serve their stale values.
+        """Returns a mirror's `ls-refs` response `listing` with the upstream server's values for the
+        refs that the mirror failed to update, if its mirrored folder forbids serving stale values.
         """
 
     def warning(self, path: str) -> str:

@@ -71,7 +71,9 @@ class StaleReads:
         self._is_fence_settled = False  # the core has asked the archive, or has given up
 
     def note_superseded(self, status: core_pb2.CoreStatus) -> None:
-        """Records whether the core reports its cluster as superseded."""
+        """Records from the core's status whether another cluster has superseded this one, as after
+        a take-over.
+        """
         self.superseded_by = status.condition.superseded_by
         # The core starts its fence together with its groups.
         self._is_fence_settled = bool(status.groups) and not status.condition.awaits_archive
@@ -136,21 +138,27 @@ class StaleReads:
 
     @property
     def age_ms(self) -> int | None:
-        """The time since a majority was last seen, while reads are stale; else None."""
+        """The milliseconds since this node last reached a majority, if it is serving possibly stale
+        reads; else None.
+        """
         return abs(self._clock.now_ms() - self._seen_ms) if self._is_old else None
 
     @property
     def learner_fresh_ms(self) -> int:
-        """Unix ms before which this learner has every write; 0 on other nodes, or if unknown."""
+        """If this node is a learner, the time (Unix ms) up to which it is known to have every
+        write; 0 on other nodes, or if unknown.
+        """
         return self._seen_ms if self.is_learner else 0
 
     @property
     def behind_ms(self) -> int | None:
-        """How old this learner's state may be; None on other nodes, or if unknown."""
+        """If this node is a learner, how far its state may lag, in milliseconds; None on other
+        nodes, or if unknown.
+        """
         return abs(self._clock.now_ms() - self._seen_ms) if self.learner_fresh_ms else None
 
     def job(self) -> BackgroundJob:
-        """Returns the job that records when a majority last answered.
+        """Returns the background job that records when this node last reached a majority.
 
         That time has to be known once the majority is lost, also to the next process.
         """

@@ -35,8 +35,9 @@ class StoredResults:
     async def of(
         self, step: Origin, repository_id: str | None = None, group: int = GROUP_STORAGE
     ) -> log_pb2.Result | None:
-        """Returns the stored result, maybe a rejection, of the Raft command with the request id of
-        `step`, in the given repository or in any.
+        """Returns the stored result, which may be a rejection, of an earlier attempt of the Raft
+        command that has the request id of `step`; None if there is none. It searches the given
+        repository, or all.
 
         Raises Rejected if the id was used for a different request.
         """
@@ -52,8 +53,8 @@ class StoredResults:
     async def applied(
         self, origin: Origin, *steps: Step, groups: Sequence[int] = ()
     ) -> list[StoredResult]:
-        """Returns the stored results of a request's successful Raft commands of the kinds `steps`
-        (by default all), whoever sent them.
+        """Returns the stored results of the successful Raft commands of a request with this id,
+        whoever sent it, for the given `steps` of the request (by default all).
         """
 
         def read(connection: Connection) -> list[StoredResult]:
@@ -71,8 +72,8 @@ class StoredResults:
         return await self._effective(read, groups)
 
     async def first_applied(self, origin: Origin) -> list[StoredResult]:
-        """Returns the successful stored results under two ids only: the request's own, and the one
-        derived for its first attempt to create a repository.
+        """Returns the stored results of a request's first Raft commands, if they succeeded: the
+        command with the request's own id, and its first attempt to create a repository.
         """
         ids = origin.request_id, origin.id_at(Step.CREATE, 0)
         return await self._effective(lambda connection: stored_results(connection, ids))
@@ -89,8 +90,8 @@ class StoredResults:
         return await self._states.in_thread(read_all)
 
     async def own(self, origin: Origin, *steps: Step) -> list[StoredResult]:
-        """Returns the stored results of a request's successful Raft commands, if they came from the
-        same user with the same request content.
+        """Returns the stored results of the successful Raft commands with this request's id, but
+        only if the same user sent them with the same content, as in a true retry.
         """
         return [
             one

@@ -43,7 +43,9 @@ class TimestampFile:
         return 0 if text.startswith(b"+") and time_ms % _STEP_MS else time_ms
 
     async def write(self, time_ms: int) -> None:
-        """Writes in place, which works on a full disk. A failure is only logged."""
+        """Overwrites the timestamp in place, so that it also works on a full disk. A failure is
+        only logged.
+        """
         try:
             await asyncio.to_thread(self._write, time_ms)
         except OSError as error:

@@ -77,7 +77,9 @@ class CheckQueue:
         self._not_before_s: LRUCache[Hashable, float] = LRUCache(_REMEMBERED_MAX)
 
     def note(self, key: Hashable, layout: GroupLayout, size: int, files: ListFiles) -> None:
-        """Queues the files under `key` for verification; they have about `size` bytes."""
+        """Queues some files, of about `size` bytes in total, for a background check of their
+        checksums. `key` identifies them, so that they are queued only once.
+        """
         waiting = self._waiting.get(key)
         if waiting is None:
             waiting = _Waiting(layout, size, files, self._not_before_s.get(key, 0.0))
@@ -144,7 +146,8 @@ class UsedFiles:
 
     @contextlib.contextmanager
     def sending(self, note: Callable[[CheckQueue], None]) -> Iterator[None]:
-        """Schedules a checksum check of the stored files that a download reads, once it has ended.
+        """Wraps a download in a `with` block, and afterwards queues the stored files that it read
+        for a background check of their checksums.
 
         `note` adds those files to a queue. A failed download has a queue of its own.
         """

@@ -73,13 +73,17 @@ class ViewCache:
         return used
 
     def opened(self, view: RepositoryView) -> None:
-        """Notes that `view` holds packs open, and closes the least recently used packs."""
+        """Records that `view` has opened its pack files, and closes the least recently used packs
+        if too many are open.
+        """
         with self._lock:
             if self._views.get(view.repository_id) is view:
                 self._hold(view)
 
     def close_packs(self, packs: Set[PackFile]) -> None:
-        """Makes every cached view close these packs."""
+        """Makes every cached repository view that has any of these pack files open close its
+        packs.
+        """
         with self._lock:
             for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:
                 self._close(repository_id)
@@ -100,7 +104,7 @@ class ViewCache:
         self._trim()
 
     def _trim(self) -> None:
-        """Closes the packs that exceed the limit on memory. Mostly it returns at once."""
+        """Closes the packs that exceed the limit on memory. Usually there is nothing to do."""
         if (tally := self._memory.new_counter_if_due()) is None:
             return
         for age, repository_id in enumerate(reversed(list(self._open))):

@@ -1,6 +1,6 @@
-"""Resolves the `REV/PATH` of a URL to a commit and a path, if the visitor may see that commit.
+"""Resolves the `REV/PATH` of a URL to a commit and a path, if the caller may see that commit.
 
-A visitor who may not write sees only the commits that a fetch would give. A writer can also name by
+A caller who may not write sees only the commits that a fetch would give. A writer can also name by
 its whole id any commit that the API shows, such as an old value in the ref log. Only commits come
 out: trees and files are found by their paths, so they need no check of their own. A refusal does
 not tell whether an object exists.

@@ -46,7 +46,9 @@ def wire_access(
     logins: Logins,
     refused_logins: RefusedLogins | None = None,
 ) -> AccessParts:
-    """Builds the guard and the audit. Without `refused_logins`, this process audits them itself."""
+    """Builds the components that authorize requests and record them in the audit. Without
+    `refused_logins`, this process audits them itself.
+    """
     guard = Guard(replica.directory, logins, replica.reads, replica.stale_reads, base.metrics)
     past = Past(guard.authorize_past, base.core, base.memory, replica.reads, base.clock)
     replica.reads.at_moment = past.view

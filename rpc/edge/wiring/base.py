@@ -117,7 +117,7 @@ class ReplicaParts:
 
 
 def wire_replica(config: NodeConfig, base: BaseParts) -> ReplicaParts:
-    """Builds the readers of the replica, and their caches."""
+    """Builds the components that read this node's replicated state and packs, and their caches."""
     disk = DiskReserve(
         config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
     )

@@ -143,7 +143,7 @@ class Edge:
         ]
 
     def vital_jobs(self) -> list[BackgroundJob]:
-        """Returns the jobs without which no request may be served."""
+        """Returns the edge's essential background jobs, without which it may serve no request."""
         return [
             self.access.trail.job(),
             *vital_read_jobs(self.replica, self.access, self.replica.states.has_tier),

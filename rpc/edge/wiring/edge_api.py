@@ -1,4 +1,6 @@
-"""Builds the edge's API: the services that fronts have too, and all others."""
+"""Builds the edge's public API: the read services, which fronts also run, and all other
+services.
+"""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ class Front:
         return read_jobs(self.base, self.replica, self.fetch)
 
     def vital_jobs(self) -> list[BackgroundJob]:
-        """Returns the jobs without which no request may be served."""
+        """Returns the front's essential background jobs, without which it may serve no request."""
         return vital_read_jobs(self.replica, self.access, self._has_tier)
 
     async def _has_tier(self) -> bool:

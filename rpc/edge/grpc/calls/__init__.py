@@ -1,1 +1,3 @@
-"""What each call passes through on either transport: authentication, deadline, record, status."""
+"""The middleware of every API call, over gRPC or HTTP: authentication, deadlines, audit records and
+error statuses.
+"""

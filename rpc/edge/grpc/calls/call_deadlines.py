@@ -1,4 +1,4 @@
-"""The time that a call has before its client gives up."""
+"""Computes how much time is left until the deadline of a gRPC call."""
 
 from __future__ import annotations
 

@@ -148,7 +148,9 @@ def _name(name: bytes, kind: str) -> bytes:
 
 
 def describe_response(change: Change, response: Any) -> None:
-    """Adds to the audit record what only the response reveals, such as that nothing changed."""
+    """Copies into an API call's audit record the details that only its response has, such as that
+    nothing changed.
+    """
     if isinstance(response, operation_pb2.MergeResponse):
         is_up_to_date = response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE
         if is_up_to_date and change.outcome != "applied":
@@ -208,7 +210,7 @@ def _add_pack_change(
 
 @functools.lru_cache(maxsize=4096)
 def address_of(peer: str) -> str:
-    """Returns the client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`,
+    """Extracts the client's IP address from a gRPC peer string, such as `ipv4:127.0.0.1:4711` or
     `ipv6:%5B::1%5D:1`.
     """
     kind, _, place = peer.partition(":")

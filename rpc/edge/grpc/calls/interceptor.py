@@ -198,7 +198,7 @@ class Methods(grpc.GenericRpcHandler):
         self._watches = Shares(api.watchers_max + api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """Returns the handler of a call."""
+        """Returns the handler for an incoming gRPC call, by its method name."""
         path = handler_call_details.method
         return self.passed_on.get(path) or self._handlers.get(path)
 
@@ -207,8 +207,8 @@ class Methods(grpc.GenericRpcHandler):
         return self._handlers[path]
 
     def note_message(self, data: bytes) -> None:
-        """Marks the running response stream as a download if its message `data` is large, so that a
-        shutdown delays its HTTP/2 GOAWAY until the stream ends.
+        """Marks the current gRPC response stream as a download if the message `data` is large, so
+        that a graceful shutdown delays its HTTP/2 GOAWAY until the stream ends.
 
         After a GOAWAY, gRPC closes the socket with the last call, and a slow client loses the rest.
         """
@@ -541,7 +541,7 @@ def _never_raising(decode: Any, method: str) -> Any:
 
 
 def _release_frames(error: BaseException | None) -> None:
-    """Frees a failed call's buffers at once. gRPC keeps its AbortError in a reference cycle."""
+    """Frees a failed call's buffers now, as gRPC keeps its AbortError in a reference cycle."""
     if isinstance(error, grpc.aio.AbortError):
         error.__traceback__ = error.__context__ = None
 
@@ -639,7 +639,8 @@ class Requests:
         return await anext(self._requests) if held is None else held
 
     async def first(self, timeout_s: float | None = _HEADER_TIMEOUT_S) -> Any:
-        """Peeks at the first message; None for an empty stream.
+        """Returns the first message of a gRPC request stream without consuming it; None for an
+        empty stream.
 
         Raises Unavailable if nothing comes.
         """

@@ -9,15 +9,15 @@ from typing import Any
 
 from quorepo.rpc.edge.request.request_digest import chained, joined
 
-# These say whether and how the caller wants to go on, not what is changed.
+# These say whether and how the caller wants to proceed, not what is changed.
 _CONFIRMATIONS = ("confirm_cluster", "dry_run", "expected_plan", "forks_after")
 # In these, `path` names the repository that stores the result, as `repository` does in others.
 _BY_PATH = tuple(f"{verb}RepositoryRequest" for verb in ("Expire", "Optimize", "Prune", "Update"))
 
 
 class MessageDigests:
-    """A running hash of one API call's request messages, which tells a retry from a different
-    request with the same request id.
+    """A running hash of one API call's request messages, which distinguishes a retry from a
+    different request with the same request id.
     """
 
     def __init__(self, action: str, *, is_stream: bool) -> None:
@@ -60,7 +60,9 @@ class MessageDigests:
 
 
 def ref_update_digest(call_digest: bytes, update: Any) -> bytes:
-    """Returns the digest of one ref transaction, which may be retried alone or in any batch."""
+    """Hashes one ref transaction of a request, so that a retry of it is recognized whether it is
+    sent alone or in any batch.
+    """
     own = _digest(_without_retry_fields(update))
     return joined(call_digest, own, own)
 

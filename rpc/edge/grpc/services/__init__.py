@@ -1,1 +1,3 @@
-"""The handlers of quorepo.v1, by subject. Each service is beside its helpers."""
+"""The gRPC services of the public API (quorepo.v1), in one package for each topic. Each service is
+beside its helpers.
+"""

@@ -108,7 +108,9 @@ class GrpcServer:
         log.info("grpc serving", extra=fields(address=self._address))
 
     def stop_listening(self) -> None:
-        """Sends clients elsewhere for their next call (GOAWAY). Running calls continue."""
+        """Stops accepting gRPC calls, and sends HTTP/2 GOAWAY so that clients use another node.
+        Running calls continue.
+        """
         self._retire(self._server)
 
     async def stop(self, grace_s: float) -> None:

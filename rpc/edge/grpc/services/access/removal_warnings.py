@@ -32,7 +32,9 @@ _WRITING = ("write", "admin")
 
 @dataclasses.dataclass
 class Loss:
-    """Who loses access, and where. `RemovalWarnings.prepare` fills in the fields after `paths`."""
+    """Describes a removal of access, for its warnings: which user, group or issuer loses access,
+    and on which paths. `RemovalWarnings.prepare` fills in the fields after `paths`.
+    """
 
     subject: str  # a user, a group, an issuer, or the folder of a login callback or a cache
     within: Resource = EVERYTHING

@@ -82,7 +82,9 @@ class ObservationService(observation_pb2_grpc.ObservationServiceServicer):
         return await self._activity.cancel(request.id, caller().user)
 
     async def Profile(self, request: pb.ProfileRequest, context: Context) -> pb.ProfileResponse:
-        """Profiles a node. Never fails as UNAVAILABLE: another endpoint would fare no better."""
+        """Runs a profiler on a node, and returns the profile. Never fails as UNAVAILABLE: another
+        endpoint would fare no better.
+        """
         await self._guard.authorize("admin")
         with Phase("idle"):  # a profile is long, and not slow
             return await self._profile(request, context)

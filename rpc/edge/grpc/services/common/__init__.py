@@ -1,1 +1,1 @@
-"""The helpers that the services of several folders share."""
+"""Helpers that several gRPC services share, such as message conversions and page tokens."""

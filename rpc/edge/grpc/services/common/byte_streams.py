@@ -37,11 +37,11 @@ class ByteRequest:
         return first.header
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yields the bytes in pieces. The last piece comes only after the digest has matched, so a
-        caller that has all pieces has what was sent.
+        """Yields the bytes that the client streams in this call, in chunks. The last piece comes
+        only after the digest has matched, so a caller that has all pieces has what was sent.
 
         Raises:
-            InvalidArgument: the stream was cut or damaged, or a message is out of place.
+            InvalidArgument: the stream was truncated or damaged, or a message is out of place.
         """
         digest, held = hashlib.sha256(), b""
         async for message in self._messages:
@@ -100,7 +100,9 @@ class StreamReply:
         """Does nothing: a call has no connection of its own to close."""
 
     def abort(self) -> None:
-        """Marks the answer as incomplete, so that no trailer follows."""
+        """Marks a streamed gRPC response as incomplete, so that its final message, the trailer, is
+        not sent.
+        """
         self.aborted = True
 
     def end(self) -> None:
@@ -117,7 +119,9 @@ class StreamReply:
         return self._digest.digest()
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """Yields what was written, in pieces of at most `CHUNK_BYTES_MAX`."""
+        """Yields the bytes written to this response, in chunks of at most `CHUNK_BYTES_MAX`, to
+        send as gRPC messages.
+        """
         while (piece := await self._pieces.get()) is not None:
             self._digest.update(piece)
             self.size_bytes += len(piece)

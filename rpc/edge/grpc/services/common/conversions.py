@@ -112,11 +112,14 @@ class PageKey:
         self._digest = digest[:_QUERY_DIGEST_BYTES]
 
     def token(self, key: bytes) -> str:
-        """Returns an opaque token for the page after `key`."""
+        """Returns an opaque page token for the page of a listing that begins after the sort key
+        `key`.
+        """
         return base64.urlsafe_b64encode(self._digest + key).decode("ascii")
 
     def key(self, token: str) -> bytes:
-        """Returns the key inside a token; empty for the first page.
+        """Decodes a page token to the sort key after which its page begins; empty for the first
+        page.
 
         Raises:
             InvalidArgument: not a token, or one of another query.

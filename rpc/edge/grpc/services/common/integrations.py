@@ -134,12 +134,15 @@ class Integrations:
         )
 
     def on(self, scopes: Sequence[str]) -> list[Found]:
-        """Returns the integrations on exactly these few scopes."""
+        """Returns the integrations that are set directly on these few repositories or folders, if
+        the caller administers them.
+        """
         found = self._directory.rows(_all_on, tuple(scopes))
         return [one for one in found if administers(self._directory, caller(), one.resource)]
 
     async def running_for(self, subject: str) -> list[Found]:
-        """Returns the working integrations that may depend on a right of this user or group.
+        """Returns the integrations that currently work and whose owner is this user, or a member of
+        this `@group`, so that they may stop if it loses a permission.
 
         `@anyone` has no members, and is never an admin.
         """
@@ -165,7 +168,7 @@ class Integrations:
 
     def stopped(self, found: Sequence[Found], banned: Resource | None = None) -> list[str]:
         """Returns a warning for each integration in `found` that has stopped working, or that a ban
-        stops for the repository or folder `banned`.
+        on integrations stops for the repository or folder `banned`.
         """
         warnings = []
         for one in found:

@@ -19,12 +19,14 @@ class Group[MessageT: Message]:
         return bool(self._messages)
 
     def add(self, message: MessageT) -> bool:
-        """Takes a message; True: the group is large enough to be sent."""
+        """Adds a message to the batch, and returns whether the batch is now large enough to
+        send.
+        """
         self._messages.append(message)
         self._bytes += message.ByteSize()
         return self._bytes >= GROUP_BYTES
 
     def take(self) -> list[MessageT]:
-        """Returns all messages, and empties the group."""
+        """Returns all batched messages, and empties the batch."""
         messages, self._messages, self._bytes = self._messages, [], 0
         return messages

@@ -1,4 +1,6 @@
-"""What several read services have in common: commits and changes as messages, paths, page keys."""
+"""Helpers of the gRPC read services: converts commits and diffs to messages, validates paths, and
+encodes page tokens.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +86,9 @@ def normal_paths(api: ApiSection, paths: Sequence[bytes]) -> list[bytes]:
 
 
 def encoded_page(key: PageKey, value: dict[str, Any], view: RepositoryView) -> str:
-    """Encodes a small value and the view's revision as the token of the next page."""
+    """Returns the token for the next page of a listing, which encodes the position `value` and the
+    repository's revision.
+    """
     value = {**value, "seen": [view.row.incarnation, view.row.counter]}
     return key.token(json.dumps(value, separators=(",", ":")).encode())
 
@@ -155,8 +159,9 @@ def tree_start(
 
 
 def count_that_fit(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
-    """Returns how many of these messages, or names, fit into one answer; at least one. If
-    `encoded_bytes`, their total size, fits, they are not measured one by one."""
+    """Returns how many of `rows`, from the start, fit within the size limit of one gRPC response;
+    at least one. If `encoded_bytes`, their total size, fits, they are not measured one by one.
+    """
     left = ANSWER_BYTES_MAX
     if encoded_bytes is not None and encoded_bytes <= left:
         return len(rows)
@@ -168,8 +173,9 @@ def count_that_fit(rows: Sequence[Any], encoded_bytes: int | None = None) -> int
 
 
 def truncate_to_fit(response: Message, rows: RepeatedCompositeFieldContainer[Any]) -> int:
-    """Removes the last `rows` of a response until it fits into one answer, and returns how many
-    are left."""
+    """Removes items from the end of a response's repeated field `rows` until the response is within
+    the size limit, and returns how many are left.
+    """
     del rows[count_that_fit(rows, response.ByteSize() + _ROW_MARGIN_BYTES * len(rows)) :]
     return len(rows)
 
@@ -194,8 +200,9 @@ def short_commit_message(
 def commit_messages(
     view: RepositoryView, oids: Sequence[bytes], bytes_max: int | None = None
 ) -> list[commit_pb2.Commit]:
-    """Returns these commits as API messages, up to the first with which they pass `bytes_max`. By
-    default that is more than an answer holds."""
+    """Converts commits to API messages, and stops after the one that brings their total size above
+    `bytes_max`. By default that is more than an answer holds.
+    """
     commits, read_bytes = [], 0
     for oid in oids:
         commits.append(commit_pb2.Commit())
@@ -210,7 +217,9 @@ def add_commits(
     view: RepositoryView,
     oids: Sequence[bytes],
 ) -> int:
-    """Adds as many commits as fit to an answer's empty list, and returns their number."""
+    """Appends as many commits as fit within the size limit to a response's empty repeated field,
+    and returns their number.
+    """
     read_bytes = 0
     for oid in oids:
         read_bytes += _read_into(commits.add(), view, oid)
@@ -328,7 +337,7 @@ def add_tree_entries(
     entries: RepeatedCompositeFieldContainer[commit_pb2.TreeEntry],
     listed: Iterable[tuple[bytes, int, bytes]],
 ) -> None:
-    """Appends (path, mode, id) to an answer's entries.
+    """Appends git tree entries, given as (path, mode, id), to a response's repeated field.
 
     Messages that are made on their own, and then copied into the answer, take three times as long.
     """
@@ -343,7 +352,7 @@ def add_tree_entries(
 
 
 def fill_change(message: diff_pb2.FileChange, change: Change) -> None:
-    """Fills an empty API message with a changed path."""
+    """Fills an empty FileChange message from one changed file of a diff."""
     message.status = _STATUSES[change.status]
     if change.similarity:
         message.similarity = change.similarity

@@ -155,8 +155,8 @@ class Views:
         return after.decode("utf-8", "replace")
 
     async def spanning_key(self, after: str) -> bytes:
-        """Returns the content of the next page token for a listing that spans repositories: the
-        last listed row's sort key, `after`, and this node's applied log indexes.
+        """Returns the payload of the next page token for a listing across repositories: the sort
+        key of the last row listed (`after`), and this node's applied log indexes.
 
         A node that reads it as a plain key continues right after that row.
         """

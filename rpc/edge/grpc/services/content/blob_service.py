@@ -1,4 +1,4 @@
-"""BlobService of quorepo.v1: content by object id or path, whole, streamed, many at once."""
+"""BlobService of quorepo.v1: reads blobs by object id or path: whole, streamed or in batches."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def ListBlobs(
         self, request: blob_pb2.ListBlobsRequest, context: Context
     ) -> blob_pb2.ListBlobsResponse:
-        """Returns a page of files with their sizes."""
+        """Returns a page of the files in a commit's tree, with their sizes."""
         await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = str(request.lfs_pointers_only)

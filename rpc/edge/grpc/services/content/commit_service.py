@@ -60,7 +60,7 @@ from quorepo.v1 import commit_pb2, commit_pb2_grpc, diff_pb2
 
 _PAGE_SIZE, _FILES_PAGE_SIZE = 100, 1000
 _LAST_COMMITS_MAX = 100
-# Each last commit is cut to these sizes when the answer would be too large.
+# Each last commit is truncated to these sizes when the response would be too large.
 _LAST_MESSAGE_BYTES_MAX, _LAST_HEADER_BYTES_MAX = 16 * 1024, 2048
 _MATCHES = 100
 _BLAMED_BYTES_MAX = 512 * 1024  # of the commits that a blame holds until they are sent
@@ -121,7 +121,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def GetSignedBytes(
         self, request: commit_pb2.GetSignedBytesRequest, context: Context
     ) -> commit_pb2.GetSignedBytesResponse:
-        """Returns a signature and the signed bytes, never truncated: a part can't be verified."""
+        """Returns the signature of a commit or tag and the payload that it signs, never truncated,
+        because a part cannot be verified.
+        """
         await self._guard.authorize("read", request.repository)
         view = await self._views.open(context, request.repository, request.consistency)
         at_most = self._api.unary_bytes_max
@@ -330,7 +332,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
     async def CountDivergingCommits(
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
     ) -> commit_pb2.CountDivergingCommitsResponse:
-        """Counts the commits that only one of two histories has."""
+        """Counts how many commits each of two git revisions is ahead of the other, like `git
+        rev-list --left-right --count`.
+        """
         await self._guard.authorize("read", request.repository)
         _check_count_max(request.count_max)
         view = await self._views.open(context, request.repository, request.consistency)

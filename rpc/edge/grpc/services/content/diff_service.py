@@ -151,7 +151,9 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
     async def ListChangedPaths(
         self, request: diff_pb2.ListChangedPathsRequest, context: Context
     ) -> diff_pb2.ListChangedPathsResponse:
-        """Returns a page of changed paths. The token pins the trees of the first page."""
+        """Returns a page of the paths that a diff changes. The token pins the trees of the first
+        page.
+        """
         await self._guard.authorize("read", request.repository)
         api = self._api
         query = request.options.SerializeToString(deterministic=True)

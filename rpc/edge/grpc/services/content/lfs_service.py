@@ -52,7 +52,9 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def ListLfsFiles(
         self, request: lfs_pb2.ListLfsFilesRequest, context: Context
     ) -> lfs_pb2.ListLfsFilesResponse:
-        """Returns a page of files. Uploads make no revision, so each page is as fresh as asked."""
+        """Returns a page of a repository's LFS files. Uploads make no revision, so each page is as
+        fresh as asked.
+        """
         await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs files", request.repository)
         after = key.key(request.page_token)
@@ -103,7 +105,9 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     async def ListLfsLocks(
         self, request: lfs_pb2.ListLfsLocksRequest, context: Context
     ) -> lfs_pb2.ListLfsLocksResponse:
-        """Returns a page of locks. Locks make no revision, so each page is as fresh as asked."""
+        """Returns a page of a repository's LFS locks. Locks make no revision, so each page is as
+        fresh as asked.
+        """
         await self.guard.authorize("read", normalize_path(request.repository))  # no past
         key = PageKey("lfs locks", request.repository)
         first = key.key(request.page_token).decode(errors="replace")

@@ -59,14 +59,14 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
         self._running: set[asyncio.Task[None]] = set()
 
     async def finish(self, timeout_s: float) -> None:
-        """Waits for the transfers that are being served, at most `timeout_s`."""
+        """Waits at most `timeout_s` for the running git transfers over gRPC to end."""
         if self._running:
             await asyncio.wait(set(self._running), timeout=timeout_s)
 
     async def UploadPack(
         self, requests: AsyncIterator[PB.UploadPackRequest], context: Context
     ) -> AsyncIterator[PB.UploadPackResponse]:
-        """Serves one request of a fetch."""
+        """Serves one git-upload-pack request, a step of a fetch or clone, over gRPC."""
         request = ByteRequest(requests, "UploadPack")
         header = await request.header()
         if header.request_id:

@@ -141,7 +141,9 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def GetDeliveries(
         self, request: pb.GetDeliveriesRequest, context: Context
     ) -> pb.GetDeliveriesResponse:
-        """Lists a webhook's deliveries from its saved state."""
+        """Lists a webhook's oldest failing and latest finished deliveries, as they were last
+        saved.
+        """
         resource = await self._guard.administered(caller(), request.path)
         _, _, state = await self._found(resource, request.webhook)
         lost = [state.lost] if state.lost.id else []
@@ -169,7 +171,9 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     async def SkipDelivery(
         self, request: pb.SkipDeliveryRequest, context: Context
     ) -> access_pb2.AccessChange:
-        """Marks a delivery as skipped. The delivering node notices that within a second."""
+        """Marks a webhook's failing delivery as skipped, so that later events are sent. The
+        delivering node notices that within a second.
+        """
         resource = await self._guard.administered(caller(), request.path)
         webhook, _, state = await self._found(resource, request.webhook)
         # A duplicate delivery can be listed as both failing and finished. It counts as failing.

@@ -83,7 +83,7 @@ class CommitStream:
         for action in self._in_header:
             self._begin(action, object_format)
 
-            # Checking all paths of a large header at once would block the event loop.
+            # Checking all paths of a large header in one step would block the event loop.
             checked_bytes += len(action.path) + len(action.previous_path)
             if checked_bytes > PATH_BYTES_MAX:  # as much as one message of a stream may have
                 checked_bytes = 0

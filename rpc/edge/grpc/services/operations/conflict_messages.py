@@ -38,7 +38,8 @@ def conflict_message(found: Conflicts, ours: bytes) -> errors_pb2.MergeConflict:
 def resolutions_of(
     destination: operation_pb2.Destination, ours: bytes, theirs: bytes
 ) -> Resolved | None:
-    """Returns a request's conflict resolutions, or None. They must be for `ours` and `theirs`.
+    """Returns the resolutions of merge conflicts that a request supplies; None if it has none. They
+    must be for `ours` and `theirs`.
 
     Raises:
         InvalidArgument

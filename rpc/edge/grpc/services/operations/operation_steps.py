@@ -101,8 +101,9 @@ class OperationSteps:
         )
 
     async def tip(self, view: RepositoryView, ref: bytes) -> bytes | None:
-        """Returns the commit of a ref that an operation builds on. A branch can
-        hold nothing else."""
+        """Returns the commit at the tip of the ref that an operation, such as a merge, builds on;
+        None if the ref does not exist. A branch can hold nothing else.
+        """
         tip = view.refs.get(ref)
         if tip and not ref.startswith(b"refs/heads/") and await self.commit(view, ref) != tip:
             raise InvalidArgument(
@@ -205,7 +206,9 @@ class OperationSteps:
         return self.person(author, "author"), self.person(by, "committer")
 
     def person(self, person: commit_pb2.Signature, what: str) -> bytes:
-        """Formats a person as git does. The time defaults to this node's clock."""
+        """Validates an author, committer or tagger, and formats it for a git header, as `Name
+        <email> time zone`. The time defaults to this node's clock.
+        """
         for value in (person.name, person.email):
             if not value.strip() or any(byte in value for byte in b"<>\n\0"):
                 raise InvalidArgument(f"{what} needs a name and an email without <, > and newlines")

@@ -48,7 +48,8 @@ def rows_under(view: RepositoryView, prefix: bytes, descending: bool = False) ->
 
 
 def matching_rows(rows: Iterator[_Row], tips: set[bytes] | None, target: bytes) -> Iterator[_Row]:
-    """Yields the refs that peel to one of `tips`, and point or peel to `target`.
+    """Filters refs for a listing: yields those that peel to one of the commits `tips`, and that
+    point or peel to the object `target`.
 
     None for `tips` and an empty `target` match every ref.
     """
@@ -70,8 +71,8 @@ def refs_message(rows: Iterable[_Row]) -> ref_pb2.ListRefsResponse:
 
 
 def page_of(left: Sequence[tuple[bytes, _Row]], size: int, revisions: bytes = b"") -> Page:
-    """Builds a page from the first `size` of the remaining refs, or fewer if they do not fit in a
-    message.
+    """Builds a page of a ref listing from the first `size` refs of `left`, or fewer if they do not
+    fit in a message.
     """
     refs = refs_message(row for _, row in left[:size]).refs
     count = count_that_fit(refs)
@@ -105,7 +106,9 @@ def _encoded_refs(block: RefBlock) -> bytes:
 def next_refs_by_name(
     rows: Iterable[_Row], after: bytes, descending: bool, count: int
 ) -> list[tuple[bytes, _Row]]:
-    """Returns `count` refs that follow the key `after`, each with its key. `rows` are in order."""
+    """Returns the next `count` refs after the name `after` in a listing by name, each with its sort
+    key. `rows` are in order.
+    """
     if after:
         rows = (row for row in rows if (row[0] < after if descending else row[0] > after))
     return [(row[0], row) for row in itertools.islice(rows, count)]
@@ -156,9 +159,9 @@ def _moved_since(view: RepositoryView, revisions: bytes) -> tuple[int, dict[byte
     """Reads from the state which refs changed since the first page. Returns that page's counter,
     and for each changed ref whether it existed then.
 
-    Returns None if the changes are unknown: they are too many or were cut, the incarnation differs,
-    the view is older than the last page (a `local` read on another node), or the token has no
-    revisions.
+    Returns None if the changes are unknown: there are too many, their records were deleted, the
+    incarnation differs, the view is older than the last page (a `local` read on another node), or
+    the token has no revisions.
     """
     now = view.row
     if len(revisions) != _REVISIONS.size:

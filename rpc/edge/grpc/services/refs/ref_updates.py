@@ -1,9 +1,10 @@
-"""Ref updates of the API: checked, proposed and answered, one transaction or many at a time.
+"""Validates the API's ref updates and proposes them to the Raft log, one transaction or a batch at
+a time.
 
-Owns what is checked before a transaction is proposed, and the words of its refusals. Old values are
-compared by apply only, so that a repeated request is given its first answer instead of a mismatch
-with its own effect. Many requests share one read index, one visit to the disk and one turn on the
-core's socket; nothing else: each has its own request id, its own transaction and its own outcome.
+This module has the checks that precede a proposal, and the messages of its refusals. Only the state
+machine compares old values, so that a retry gets its first answer instead of a mismatch with its
+own effect. Many requests share one read index, one read of the disk and one turn on the core's
+socket, but each has its own request id, its own transaction and its own outcome.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class _Ready:
     """A request's changes, checked against a view of its repository."""
 
     view: RepositoryView
-    changes: list[RefChange] | QuorepoError  # the error tells of the repository's objects
+    changes: list[RefChange] | QuorepoError  # the error reveals which objects the repository has
 
 
 class RefUpdates:

@@ -1,1 +1,1 @@
-"""The services for a whole repository: RepositoryService in its parts, and imports."""
+"""The gRPC services that act on whole repositories: RepositoryService and ImportService."""

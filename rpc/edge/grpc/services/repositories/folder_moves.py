@@ -130,7 +130,9 @@ class FolderMoves:
         return is_moving or await self.has_repositories(folder)
 
     async def has_repositories(self, folder: Resource) -> bool:
-        """Returns whether the caller administers a folder, and it has a repository."""
+        """Returns whether the caller administers a folder, and that folder contains a
+        repository.
+        """
         return self.guard.administers(caller(), folder) and bool(await self._page(folder.path))
 
     async def move(
@@ -389,7 +391,7 @@ class FolderMoves:
             if await self.repository_rules.check_in_folder(
                 run.origin, view, new_path, folders.target, is_dry_run=False
             ):
-                await self._rename(run, view)  # at once, because a later push escapes the check
+                await self._rename(run, view)  # now, because a later push escapes the check
             else:
                 unchecked.append(view)
         await _all(self._rename(run, view) for view in unchecked)

@@ -217,7 +217,9 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     async def WaitOperation(
         self, request: PB.WaitOperationRequest, context: Context
     ) -> PB.WaitOperationResponse:
-        """Waits for an import to end, within the deadline."""
+        """Waits until an import has finished, but no longer than the request's timeout or
+        deadline.
+        """
         if not 0 <= request.timeout_s <= _WAIT_S_MAX:
             raise InvalidArgument(f"timeout_s must be 0 to {_WAIT_S_MAX:g}")
         wait_s = time_left_s(context, request.timeout_s or _WAIT_S_MAX)

@@ -1,5 +1,5 @@
 """Warns of the rules, integrations and rights of issuers' tokens (*bindings*) that a repository
-loses or gains when it gets or gives up a path.
+loses or gains when it gets or leaves a path.
 
 They are named only to those who may list them: the admins of their paths.
 """

@@ -52,7 +52,7 @@ class DownloadCalls:
     async def GetArchive(
         self, request: repository_pb2.GetArchiveRequest, context: Context
     ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
-        """Streams the files of a commit."""
+        """Streams a tar or zip archive of a commit's files, like `git archive`."""
         await self._guard.authorize("read", request.path)
         kind = _FORMATS.get(request.format)
         if kind is None:
@@ -98,7 +98,7 @@ class DownloadCalls:
     async def CreateBundle(
         self, request: repository_pb2.CreateBundleRequest, context: Context
     ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
-        """Streams refs with their history."""
+        """Streams a Git bundle of some refs and their history."""
         await self._guard.authorize("read", request.path)
         api = self._api
         check_count(api, len(request.exclusions), "exclusions")

@@ -1,4 +1,4 @@
-"""`PruneRepository` with `erase`: removes unreachable objects at once, such as a leaked secret.
+"""`PruneRepository` with `erase`: immediately removes unreachable objects, such as leaked secrets.
 
 A normal prune keeps them for a grace time, and the nodes keep the old packs for a retention after
 that. An erasure skips both. Its response lists what is lost, and who else may still have a copy.
@@ -31,7 +31,7 @@ _REFS_MAX = 1000
 
 @dataclasses.dataclass(eq=False, repr=False)
 class RepositoryErasures:
-    """Removes the unreachable objects of living repositories permanently."""
+    """Permanently removes the unreachable objects of repositories that are not deleted."""
 
     core: Core
     purges: RepositoryPurges
@@ -45,8 +45,8 @@ class RepositoryErasures:
     async def run(
         self, request: PruneRepositoryRequest, origin: Origin
     ) -> tuple[MaintenanceOutcome, Erasure]:
-        """Prunes without a grace period, and ends the retention of the replaced packs, so that the
-        nodes delete them.
+        """Prunes a repository's unreachable objects without a grace period, and ends the retention
+        of its replaced packs, so that the nodes delete them.
 
         Only for an admin of `/`. Must not be cancelled. Raises as `Pruning.prune`.
         """

@@ -61,7 +61,7 @@ class RepositoryPurges:
         await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         group, row = await self._tombstone(request, origin)
         response = await self.describe(group, row, request.forks_after)
-        if request.dry_run:  # a retry of the purge itself could no longer tell the sizes
+        if request.dry_run:  # a retry of the purge itself could no longer report the sizes
             key = row.repository_id
             found = await self._reads.states.in_group(group, lambda state: summaries(state, [key]))
             response.pack_bytes, response.lfs_bytes, _ = found[key]

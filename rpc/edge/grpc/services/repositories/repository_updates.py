@@ -91,7 +91,7 @@ class UpdateCalls:
     async def UpdateRepository(
         self, request: repository_pb2.UpdateRepositoryRequest, context: Context
     ) -> repository_pb2.UpdateRepositoryResponse:
-        """Changes only the fields that the request sets."""
+        """Updates a repository's settings, but only the fields that the request sets."""
         await self._guard.authorize("admin", request.path)
         has_setting = request.HasField("description") or request.HasField("read_only")
         if request.HasField("past_open"):
