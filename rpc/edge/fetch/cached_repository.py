@@ -97,7 +97,9 @@ class CachedRepository(ServedRepository):
         return await read_command(self._parts, self.view, version, incoming, may_share=False)
 
     async def _open_current_or_old(self) -> RepositoryView:
-        """Opens the repository as for a client that accepts old refs: it gets the forge's."""
+        """Opens the cache's repository even without a majority; stale local refs do no harm,
+        because the client gets the forge's.
+        """
         return await self._open_following_rename(self._parts.stale_reads.open, path_of(self._path))
 
     async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:

@@ -159,7 +159,9 @@ class FetchHandler:
         )
 
     def _suspect_packs(self) -> None:
-        """Asks for a check of all packs, because wrong bytes can break a build in any way."""
+        """Requests a checksum check of all the repository's packs, because corrupt bytes can break
+        a build in any way.
+        """
         packs = ((row.digest, row.pack_bytes) for row in self._view.pack_rows)
         self._parts.reads.used_files.failed.note_packs(self._view, packs)
 
@@ -386,7 +388,9 @@ class FetchHandler:
     async def _negotiate_with(
         self, view: RepositoryView, former: Sequence[bytes] = ()
     ) -> tuple[bytes, Negotiation]:
-        """Returns the view's digest and the negotiation. The `former` tips may be wanted too."""
+        """Negotiates the fetch, in which the old ref tips `former` may be wanted too, and returns
+        the view's digest and the result. The `former` tips may be wanted too.
+        """
         request = self._request
         if former := former or await self._tips_for_checkout(view):
             self._reply_key = None  # another caller, or a later one, may not get these tips

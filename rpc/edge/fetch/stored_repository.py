@@ -152,7 +152,9 @@ class StoredRepository(ServedRepository):
 
 
 def _shows_refs(request: V2Request) -> bool:
-    """Returns whether the answer gives the values of refs, as that to `want-ref` does too."""
+    """Returns whether the response to a request contains ref values, as for `ls-refs` and
+    `want-ref`.
+    """
     if isinstance(request, FetchRequest):
         return bool(request.want_refs)
     return isinstance(request, LsRefsRequest)

@@ -172,7 +172,9 @@ class ForwardedCalls:
 
 
 class _ForwardedCall:
-    """One passed call. The interceptor and the services use it as their gRPC context."""
+    """One gRPC call that the edge has forwarded to this front. The interceptor and the services use
+    it as their gRPC context.
+    """
 
     buffers_writes = True
 

@@ -295,7 +295,9 @@ class Fronts:
     async def _ask[T](
         self, message: Message[T], timeout_s: float = _ANSWER_S
     ) -> dict[ConnectedFront, T]:
-        """Returns the answers that came in time. The job reports a front that is silent."""
+        """Sends a message to the fronts, and returns the responses that arrive in time. The job
+        reports a front that is silent.
+        """
         answers: dict[ConnectedFront, T] = {}
 
         async def ask(front: ConnectedFront) -> None:

@@ -51,7 +51,7 @@ class Peer(msgspec.Struct):
 
 
 class _PeerTransport:
-    """The edge's end of a relayed connection, which describes itself as the client's."""
+    """The edge's end of a relayed connection, which reports the client's addresses as its own."""
 
     def __init__(self, transport: asyncio.Transport, peer: Peer) -> None:
         self._transport, self._peer = transport, peer

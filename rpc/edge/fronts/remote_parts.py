@@ -91,7 +91,9 @@ class RemoteBuilds:
 
 
 class _RemotePack(ResponsePack):
-    """An answer in the edge's cache. The front reads its files, and the edge hashes them."""
+    """A fetch's pack in the edge's cache, as a front sees it. The front reads its files, and the
+    edge hashes them.
+    """
 
     ask_trailer: Callable[[], Awaitable[bytes | None]]
 

@@ -152,7 +152,9 @@ class OpenFile:
         return sent
 
     def _lost(self) -> DamagedPack:
-        """Has the scrub fetch the file from another node."""
+        """Reports the file as unreadable, so that the scrub fetches it from another node, and
+        returns the error to raise.
+        """
         note_unreadable(self.layout, lfs_name(self.oid))
         return DamagedPack(
             f"this node's copy of LFS file {self.oid.hex()} is lost or damaged",

@@ -83,7 +83,9 @@ class ForkWalks:
             values.verdicts[oid] = oid in await self.with_long_walks(view, reached)
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
-        """Has workers decide the objects in short jobs, and keeps their answers."""
+        """Has workers check the reachability of the objects in short jobs, and caches the
+        results.
+        """
         reads = self._reads
         values, repository = await reads.states.in_thread(
             lambda: (reads.forks.values(view), view.describe())
@@ -99,8 +101,9 @@ class ForkWalks:
         await reads.states.in_thread(lambda: reads.forks.remember(view, verdicts))
 
     async def _run_to_end[T](self, job: Job[T], repository: PackSetDescription, path: str) -> T:
-        """Runs a job that a cancelled request lets finish. Cancelling a job kills its worker, so
-        each retry would begin the work again."""
+        """Runs a worker job that continues even if its request is cancelled. Cancelling a job kills
+        its worker, so each retry would begin the work again.
+        """
         task = asyncio.create_task(self._queries.run(job, repository, query_on=path))
         try:
             result = await shielded(task)
@@ -135,7 +138,9 @@ class ForkWalks:
         return named - reached
 
     async def _odd_pointers(self, view: RepositoryView, files: list[bytes]) -> dict[bytes, bytes]:
-        """Has workers search all packs in short jobs. Returns LFS ids by the pointers' blob ids."""
+        """Has workers search all packs, in short jobs, for non-canonical LFS pointers to these
+        files. Returns LFS ids by the pointers' blob ids.
+        """
         repository = await self._reads.states.in_thread(view.describe)
         ends_at = time.monotonic() + self._limits.worker_timeout_s
         job, pointers = FindOddPointers(files, _WALK_S), dict[bytes, bytes]()
@@ -150,8 +155,9 @@ class ForkWalks:
     async def _named_and_reached(
         self, view: RepositoryView, pointers: Mapping[bytes, bytes]
     ) -> tuple[set[bytes], set[bytes]]:
-        """Returns the files of the stored pointers, and those of the reached ones. `pointers` maps
-        blob ids to LFS ids."""
+        """Returns the LFS ids whose pointer blobs are stored, and those whose pointer blobs are
+        reachable. `pointers` maps blob ids to LFS ids.
+        """
 
         def find() -> tuple[set[bytes], set[bytes]]:
             stored = []

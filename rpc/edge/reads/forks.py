@@ -174,7 +174,7 @@ def _epoch(view: RepositoryView) -> Epoch:
 def _verdict(
     fork: _Fork, view: RepositoryView, reader: CommitReader, oid: bytes, spend: Callable[[], None]
 ) -> bool | None:
-    """Whether the object is reached; None: that needs a long walk."""
+    """Returns whether the object is reachable; None if that needs a long history walk."""
     unreached_until = fork.answers.get(oid, -1)
     if unreached_until is None or oid in fork.reach.found:
         return True

@@ -184,7 +184,9 @@ class HistoryReads:
         return History(view.packs, caches, budget, reached if view.hides_unreached else None)
 
     def _nameable(self, foreign: Foreign, oids: Collection[bytes]) -> set[bytes]:
-        """Returns the `oids` that a caller may name: the target's, and the checked foreign one."""
+        """Returns the `oids` that a caller may use in a cross-repository read: those of the
+        request's own repository, and the authorized object of the other one.
+        """
         own, source, named = foreign
         checked = {named, revisions.peel(History(source.packs), named)[0]}.intersection(oids)
         stored = {oid for oid in oids if oid in own.packs} - checked

@@ -309,8 +309,9 @@ class Loads:
                     renewed.until = until
 
     def _granted(self, asked: float, lease_ms: int) -> float:
-        """Plans the renewal, and returns until when readers may begin: a lease that is used by then
-        is renewed before the core ends it."""
+        """Schedules the renewal of a lease that the core has granted, and returns the time until
+        which readers may start: a lease that is used by then is renewed before it expires.
+        """
         self._renewal_s = lease_ms / 1000 / 3
         self._renew_at = min(self._renew_at, asked + self._renewal_s)
         return asked + lease_ms / 1000 / 2

@@ -80,7 +80,9 @@ class Past:
         raise Unavailable(f"the cluster's time has not passed {moment}", next_step="try again")
 
     async def _then(self, present: RepositoryView, moment: Moment) -> PastState:
-        """Returns the repository as of a moment. It is cached, since pushes change no past."""
+        """Returns the repository's state as of a moment. It is cached, since pushes change no
+        past.
+        """
         row = present.row
         rewinds = (await self._reads.states.lookup(present.group, last_rewind)).number
         key = (present.path, row.repository_id, row.incarnation, row.prune_epoch, rewinds, moment)
@@ -111,7 +113,7 @@ class Past:
         )
 
     async def _pass(self, present: RepositoryView, moment: Moment) -> None:
-        """Moves log time past a moment that is over.
+        """Advances log time beyond a moment that lies in the past.
 
         An entry gets its time before it is committed, so no clock and no read index proves that all
         entries of a moment are applied. Only a later entry does, and a quiet group has none.
@@ -134,7 +136,7 @@ class Past:
         return await self._reads.states.in_group(present.group, log_time_ms)
 
     async def _stamp(self, present: RepositoryView) -> None:
-        """Appends an entry that changes nothing, and that every release knows."""
+        """Appends a no-op entry that every release understands, to advance log time."""
         await asyncio.sleep(self._next_stamp_s - time.monotonic())
         self._next_stamp_s = time.monotonic() + _STAMP_INTERVAL_S
         command = Origin.of_node("", clock_ms=self._clock.now_ms).command()

@@ -303,7 +303,7 @@ class RepositoryView:
             return self.stored.table
 
     def _peel(self, refs: Mapping[bytes, bytes | None]) -> Peeled:
-        """Peels the values that may be tags. Needs the packs only if nothing on this node tells."""
+        """Peels the values that may be tags. Loads packs only if no local data suffices."""
         oids = may_be_tags(refs.items())
         found = self._tables.peel_without_load(self._own_packs, oids, self.row.forked_from)
         return found | {oid: peel(self.packs, oid) for oid in oids - found.keys()}

@@ -225,7 +225,7 @@ class StaleReads:
             log.info("a majority is there again: clones are up to date")
 
     async def _is_fit(self) -> bool:
-        """Whether git clients may have this node's state, though no majority is there."""
+        """Returns whether git clients may be served from this node's state without a majority."""
         status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
         if not status.serves_without_majority:
             return False

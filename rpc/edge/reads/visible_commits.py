@@ -140,7 +140,9 @@ class VisibleCommits:
         return CommitAndPath(commit, path, name, b"" if steps else ref)
 
     async def _fetchable(self, view: RepositoryView, digits: bytes) -> bytes | None:
-        """The one commit with these first digits that a fetch would give."""
+        """Resolves an abbreviated id to the only commit with that prefix that the caller could
+        fetch.
+        """
         if not _HEX.fullmatch(digits) or len(digits) > view.object_format.hex_bytes:
             return None
         start = digits.decode().lower()

@@ -68,7 +68,7 @@ def ref_update_digest(call_digest: bytes, update: Any) -> bytes:
 
 
 def _without_retry_fields(message: Any) -> Any:
-    """Returns a first message without what a retry may change."""
+    """Returns a call's first message without the fields that a retry may change."""
     fields = message.DESCRIPTOR.fields_by_name
     message = _without(message, *_CONFIRMATIONS)
     if "confirm_cluster" in fields:  # elsewhere `force` changes the result

@@ -156,7 +156,9 @@ class GrpcServer:
                 self._retire(old)
 
     async def _bind(self) -> None:
-        """Waits a little for a predecessor whose end the kernel has not completed yet."""
+        """Binds the gRPC port, and waits briefly if a previous process that is exiting still holds
+        it.
+        """
 
         async def bind() -> None:
             # With SO_REUSEPORT alone, two nodes on one port would silently split the traffic.
@@ -173,7 +175,9 @@ class GrpcServer:
             ) from error
 
     def _add_port(self, server: grpc.aio.Server) -> None:
-        """Raises RuntimeError. Credentials that reload their certificate serve only one server."""
+        """Adds the listening address to `server`, with TLS if it is configured. Raises
+        RuntimeError. Credentials that reload their certificate serve only one server.
+        """
         if self._tls is None:
             server.add_insecure_port(self._address)
         else:

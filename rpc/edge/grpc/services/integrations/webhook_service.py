@@ -206,7 +206,9 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         return name
 
     async def _key(self, resource: Resource, name: str) -> tuple[str, str]:
-        """Returns a webhook's scope and id. `/` reaches all: a deleted repository has no path."""
+        """Returns a webhook's scope and id. `/` finds the webhooks of all scopes, because a deleted
+        repository has no path.
+        """
         scope, name = resource.scopes[0], name[:64]
         if name and scope == "/":
             scope = min(await self._directory.many_rows(records.scopes_of, name), default=scope)

@@ -249,7 +249,9 @@ class MergeCalls:
         return await self._steps.change(request, branch, build, context, request.expected)
 
     def _refuses(self, is_overridden: bool) -> bool:
-        """Returns whether a check refuses. It only warns while no caller can override it."""
+        """Returns whether a failed check refuses the operation. It only warns while no caller can
+        override it.
+        """
         return not is_overridden and self._directory.level >= _OVERRIDES_LEVEL
 
     async def _build_on_tip(

@@ -182,7 +182,7 @@ class RefRestores:
     async def _first_answer(
         self, view: RepositoryView, result: log_pb2.TransactionResult
     ) -> RestoreRefsResponse:
-        """What the request did when it was first sent, read from the history."""
+        """Returns the response of the request's first attempt, reconstructed from the history."""
         if "restore" not in json.loads(result.answer or b"{}"):
             was_refused = any(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs)
             why = REFUSED_BEFORE if was_refused else "the request id belongs to another request"

@@ -483,7 +483,9 @@ class FolderMoves:
         return await self.reads.states.in_thread(lambda: reader.paths(after, size, folder))
 
     async def _living(self, folder: str) -> AsyncIterator[list[PathRow]]:
-        """Yields pages of a folder's repositories, without mere reservations."""
+        """Yields pages of a folder's existing repositories, without the paths that are only
+        reserved.
+        """
         after = ""
         while page := await self._page(folder, after, _PAGE):
             if found := await self.reads.states.in_group(GROUP_STORAGE, lambda c: living(c, page)):
@@ -535,7 +537,9 @@ def _needs_options(folders: FolderPaths, effects: list[str], options: list[str])
 
 
 def _unfinished(folders: FolderPaths, error: QuorepoError) -> QuorepoError:
-    """Returns an error that does not claim that nothing was changed."""
+    """Returns the error for an interrupted folder move, which must not claim that nothing was
+    changed.
+    """
     message = f"the move of {folders.source!r} to {folders.target!r} is unfinished: {error.message}"
     if isinstance(error, Unavailable) or not isinstance(error, Rejected):
         return OutcomeUnknown(message, next_step="repeat the command to continue")

@@ -194,7 +194,9 @@ class FolderReviews:
         return "" if stays_admin or self._is_creator(owner, old, folders) else _no_admin(owner)
 
     def _is_creator(self, owner: Identity, old: Resource, folders: FolderPaths) -> bool:
-        """Whether a creator's grant will count, by a right to write that goes along."""
+        """Returns whether the owner's admin grant as a repository's creator still counts after the
+        move, because a write grant of the owner moves with the folder.
+        """
         own = grants_on(self.directory, owner.account, old)
         above = grants_on(self.directory, owner.account, Resource(old.path))
         return any(one.role == "admin" and one.scope == old.repository_id for one in own) and any(

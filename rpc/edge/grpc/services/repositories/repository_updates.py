@@ -246,8 +246,10 @@ class UpdateCalls:
         )
 
     async def _keep_exclusions(self, transfer: Transfer, origin: Origin) -> None:
-        """Writes a move's `none` grants ahead of it. They change no role at the old path, but would
-        outlast the folder's, so a move that is certain to fail writes none."""
+        """Writes the `none` grants of a repository's move before the move itself. They change no
+        role at the old path, but would outlast the folder's, so a move that is certain to fail
+        writes none.
+        """
         target = transfer.target
         if await self._reads.find(target.path, consistency="local"):
             raise AlreadyExists(f"repository {target.path!r} already exists", unchanged=True)
