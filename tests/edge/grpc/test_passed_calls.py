@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_S, eventually
 from quorepo.rpc.common.methods import WARNING_HEADER
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.fronts.link import Link
-from quorepo.rpc.edge.http.checked_files import Checked, CheckedFiles
+from quorepo.rpc.edge.http.checked_files import CheckedFiles, VerifiedRange
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.request_context import current_request
@@ -135,7 +135,7 @@ def test_a_download_whose_client_keeps_up_does_not_block_its_front(api, monkeypa
             yield bytes([byte])
 
     monkeypatch.setattr(BlobChunks, "of", chunks)
-    monkeypatch.setattr(CheckedFiles, "read", AsyncMock(return_value=Checked(None, chunks())))
+    monkeypatch.setattr(CheckedFiles, "read", AsyncMock(return_value=VerifiedRange(None, chunks())))
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {TOKEN}"}
     method, body = ("GET", None) if "raw" in target else ("POST", json.dumps(HELLO).encode())
     assert raw_http.request(api.under_test, method, target, body, headers).status == 200
