@@ -121,7 +121,7 @@ class ClusterMetrics:
             "group")
         self.journal_bytes = new.gauge("journal_bytes", "All segments of the journal.")
         self.journal_segments = new.gauge("journal_segments", "Files of the journal.")
-        self.compactions = new.counter("raft_compactions_total", "Cuts of the local log.", "group")
+        self.compactions = new.counter("raft_compactions_total", "Log compactions.", "group")
         self.snapshots = new.counter(
             "snapshots_total", "Snapshots made and received, by outcome.",
             "group", "action", "outcome")

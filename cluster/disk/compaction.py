@@ -193,7 +193,7 @@ class Compactor:
         if first > extent.first_index:
             self._metrics.compactions.labels(group).inc()
             log.info(
-                "log cut",
+                "log compacted",
                 extra=fields(group=group, first_index=first, entries=first - extent.first_index),
             )
         if extent.first_index <= extent.needed_index < first:

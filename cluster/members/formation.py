@@ -60,7 +60,7 @@ _CALLERS_MAX = 9
 
 SHARE_ONE_INIT = (
     "all nodes need the same bootstrap secret, but each run of quorepo init makes another. Choose "
-    "one machine, a member if the cluster exists already. On each other machine that has never "
+    "one machine, a member if the cluster already exists. On each other machine that has never "
     "been a member: stop the node, copy the chosen one's secrets/ over its own, delete its "
     "tls/, and start it again"
 )

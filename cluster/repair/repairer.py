@@ -147,7 +147,7 @@ class Repairer:
             self._receiver, replica.layout, replica.record, sources, replica.store.applied_index
         )
         if not replica.repair_error:
-            log.warning("restarting to install a sound state", extra=fields(group=replica.group))
+            log.warning("restarting to install an intact state", extra=fields(group=replica.group))
             self._restart()
             return
 

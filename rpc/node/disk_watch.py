@@ -116,8 +116,8 @@ class DiskWatch:
         if settled.is_set():
             return
         log.error(
-            "this node cannot note its disk error, so it stays up and serves nothing; stop it, and "
-            "check the disk before you start it again",
+            "this node cannot record its disk error, so it stays up and serves nothing; stop it, "
+            "and check the disk before you start it again",
             extra=fields(data_dir=str(self._data_dir)),
         )
         waits.append(asyncio.create_task(stop_requested.wait()))

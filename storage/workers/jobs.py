@@ -122,7 +122,7 @@ class JobHeader(Struct):
         """
         kept = known.get(self.slot, ())[: self.kept]
         if len(kept) != self.kept:
-            raise ValueError(f"the order counts on {self.kept} known packs, not {len(kept)}")
+            raise ValueError(f"the job expects {self.kept} known packs, not {len(kept)}")
         packs = known[self.slot] = kept + self.repository.packs
         return msgspec.structs.replace(self.repository, packs=packs)
 

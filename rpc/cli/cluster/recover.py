@@ -250,7 +250,7 @@ def _preview(best: Survivor, survivors: Sequence[Survivor], report: Report) -> l
         ends = ", ".join(
             f"group {g.group} entry {g.last_index} of term {g.last_term}" for g in survivor.groups
         )
-        chosen = "goes on" if survivor is best else "is given up"
+        chosen = "continues" if survivor is best else "is discarded"
         lines.append(
             f"survivor {survivor.node} ({survivor.data_dir}): log ends at {ends}; {chosen}"
         )

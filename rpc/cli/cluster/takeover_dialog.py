@@ -156,7 +156,7 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
     """
     lines = [f"timeline {report['new_timeline']} follows timeline {report['timeline']}"]
     for one in report["result"]:
-        line = f"group {one['group']} goes on after entry {one['log_ends_at']}"
+        line = f"group {one['group']} continues after entry {one['log_ends_at']}"
         if one["group"] in report["archived_groups"]:
             line += f"; the archive adds {one['entries_added']} entries"
         if one["entries_replaced"]:

@@ -172,7 +172,7 @@ def _erase(
 def _print_losses(plan: Erasure, unnamed: bool) -> None:
     files = "all LFS files that no commit names" if unnamed else "their LFS files"
     note(
-        f"lost for good: {plan.unreachable_objects} unreachable objects, {files}, "
+        f"lost permanently: {plan.unreachable_objects} unreachable objects, {files}, "
         "and what earlier prunes removed"
     )
     for name in plan.refs:

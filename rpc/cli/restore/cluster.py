@@ -258,7 +258,7 @@ def _forecast(report: Report) -> Iterator[str]:
         lines.append(f"  {path}: {', '.join(shown) or 'no refs'}{more}")
     yield from _some(lines)
     needed, free = (size_text(report[key]) for key in ("needed_bytes", "free_bytes"))
-    yield f"room: {needed} needed, {free} free; time: about {report['estimated_s']} s"
+    yield f"disk space: {needed} needed, {free} free; time: about {report['estimated_s']} s"
 
 
 def _some(lines: Sequence[str]) -> Iterator[str]:

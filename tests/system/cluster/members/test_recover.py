@@ -224,5 +224,5 @@ def test_only_the_longest_log_goes_on(own_cluster: Demo, work: WorkTree, tmp_pat
         "--compare", str(demo.nodes["n3"].data_dir),
     )  # fmt: skip
     assert "survivor n3" in longest.stdout
-    assert "is given up" in longest.stdout
+    assert "is discarded" in longest.stdout
     assert "nothing was changed" in longest.stderr

@@ -246,7 +246,7 @@ def two_batches(directory: Path) -> tuple[Path, int, int]:
     return path, second, end
 
 
-def test_torn_tail_is_cut_and_appending_goes_on(tmp_path: Path) -> None:
+def test_torn_tail_is_truncated_and_appending_continues(tmp_path: Path) -> None:
     path, _, end = two_batches(tmp_path)
     path.write_bytes(path.read_bytes()[: end - 1])
     for last in (5, 6, 7):
