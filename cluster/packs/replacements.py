@@ -48,7 +48,7 @@ from quorepo.storage.maintenance.replacement import NewPack
 from quorepo.storage.packs.pack_set import PackSetDescription, describe
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.tasks import log_failure, shielded
-from quorepo.storage.workers.kept_worker import ReusedWorker
+from quorepo.storage.workers.reused_worker import ReusedWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)

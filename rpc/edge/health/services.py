@@ -51,7 +51,7 @@ def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Ser
     """
     if node.condition.superseded_by:
         return Service(node.name, clones=False, pushes=False, why="its cluster was superseded")
-    if node.serves_without_majority and not _is_unfit(node):
+    if node.serves_without_majority and not _unfit_reason(node):
         why = _LEARNER_MAY_BE_OLD if node.ready else _MAY_BE_OLD  # a ready node knows a leader
         return Service(node.name, clones=True, pushes=False, why=why)
     if why := _serves_nothing(node):
@@ -72,7 +72,7 @@ def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Ser
     return Service(node.name, clones=True, pushes=not why, why=why)
 
 
-def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
+def _unfit_reason(node: cluster_pb2.NodeStatus) -> str:
     """Returns the node's own fault that keeps it from serving; empty if it has none."""
     if not node.reachable:
         return "it does not answer"
@@ -90,7 +90,7 @@ def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
 
 
 def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
-    if why := _is_unfit(node):
+    if why := _unfit_reason(node):
         return why
     if node.condition.disk_full:  # it is behind from the next push on
         lacks = node.condition.disk_lacks or "bytes"

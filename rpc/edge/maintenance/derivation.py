@@ -43,7 +43,7 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.entry_table import TABLE_OBJECTS_MIN
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.processes.logs import fields
-from quorepo.storage.workers.kept_worker import ReusedWorker
+from quorepo.storage.workers.reused_worker import ReusedWorker
 
 log = logging.getLogger(__name__)
 

@@ -40,7 +40,7 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.kept_worker import ReusedWorker
+from quorepo.storage.workers.reused_worker import ReusedWorker
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from quorepo.rpc.edge.reads.folder_tallies import Totals
+from quorepo.rpc.edge.reads.folder_usage import Totals
 from quorepo.storage.disk.layout import write_new
 from quorepo.storage.processes.logs import fields
 

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.background import BackgroundJob
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.reads.folder_tallies import FolderUsage, FolderUsageTracker
+from quorepo.rpc.edge.reads.folder_usage import FolderUsage, FolderUsageTracker
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.saved_totals import load_totals, save_totals
 from quorepo.rpc.edge.request.request_context import RequestContext, current_request

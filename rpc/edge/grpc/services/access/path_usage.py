@@ -11,7 +11,7 @@ from quorepo.cluster.groups import GROUP_STORAGE
 from quorepo.cluster.state.lookups.usage import lfs_files_of, living_among, packs_of
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
-from quorepo.rpc.edge.reads.folder_tallies import FolderUsage
+from quorepo.rpc.edge.reads.folder_usage import FolderUsage
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.quotas import Quotas

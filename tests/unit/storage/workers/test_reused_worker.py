@@ -12,7 +12,7 @@ from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.workers.kept_worker import ReusedWorker
+from quorepo.storage.workers.reused_worker import ReusedWorker
 
 REPOSITORY = PackSetDescription(Path("unused"), 1, "", (), ObjectFormat.SHA1)
 
