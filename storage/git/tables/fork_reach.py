@@ -20,7 +20,7 @@ from quorepo.storage.caches import trim
 from quorepo.storage.errors import CorruptPack, NotFound
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
-from quorepo.storage.git.tables.pack_changes import closed_pack_with
+from quorepo.storage.git.tables.pack_changes import MARKS_PER_STEP, closed_pack_with
 from quorepo.storage.packs import read_budget
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
@@ -28,9 +28,9 @@ from quorepo.storage.workers.jobs import JobContext
 
 _WALKS_CACHED_MAX = 64
 _OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each
-_MARKS_PER_OBJECT = 120  # take as much memory
+MARKS_PER_OBJECT = 120  # take as much memory
 _STEPS_PER_MARKING = 128  # a shorter walk opens no table
-_MARKS_PER_STEP, _LOOKUPS_PER_STEP = 64, 8  # of a read budget
+_LOOKUPS_PER_STEP = 8  # of a read budget
 
 # The incarnation, the prune epoch, the time since which ref values count, and the prefixes of the
 # refs that do not count.
@@ -75,7 +75,7 @@ class ReachabilityWalk:
         """Estimates the walk's memory use, expressed as a number of visited objects, for limiting
         the size of a cache.
         """
-        return len(self.found) + len(self._marks) // _MARKS_PER_OBJECT
+        return len(self.found) + len(self._marks) // MARKS_PER_OBJECT
 
     def add(self, oids: Iterable[bytes]) -> None:
         """Marks these objects as reachable, and queues the new ones for the walk."""
@@ -132,7 +132,7 @@ class ReachabilityWalk:
 
         pack, table = closed
         if pack.digest != self._marked_pack:
-            read_budget.spend(table.commit_count / _MARKS_PER_STEP)
+            read_budget.spend(table.commit_count / MARKS_PER_STEP)
             self._marks = bytearray(table.commit_count)
             self._marked_pack = pack.digest
 

@@ -49,6 +49,7 @@ _HEADER = struct.Struct("=8s32s32sLLLLLL")
 _BYTE_ORDER = 0x01020304
 _NUMBER_BYTES = 4
 _ANCHOR_RANKS, _ANCHORS_MAX = 1024, 4
+MARKS_PER_STEP = 64  # commits that `ancestors` or `descendants` marks for one step of a read budget
 SEARCHED_HASHES_MAX = 8  # searches for more path hashes take longer than one pass over the table
 # In memory: a table's views, a merge's parents, and for each commit the anchors and the links of
 # `storage/history/log/first_parents.py`.

@@ -11,12 +11,12 @@ import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from quorepo.storage.git.tables.pack_changes import PackChanges
+from quorepo.storage.git.tables.pack_changes import MARKS_PER_STEP, PackChanges
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.first_parents import FirstParents
 
 _COMMITS_PER_TABLE_CHECK = 128  # a shorter walk opens no table
-_MARKS_PER_STEP, _RANKS_PER_STEP = 64, 16  # of a budget
+_RANKS_PER_STEP = 16  # of a budget
 
 
 def commits_until_check(history: History, queued: int) -> int:
@@ -43,7 +43,7 @@ def count_reached(history: History, table: PackChanges, tips: Iterable[bytes]) -
             newer.add(oid)
             pending += history.commit(oid).parents
 
-    history.spend(max(ranks, default=0) / _MARKS_PER_STEP)
+    history.spend(max(ranks, default=0) / MARKS_PER_STEP)
     return len(newer) + table.ancestors(ranks).count(1)
 
 
@@ -57,7 +57,7 @@ def reaching(
     low = table.rank(target)
     assert low is not None
     high = max([low, *ranks.values()])
-    history.spend((high - low) / _MARKS_PER_STEP)
+    history.spend((high - low) / MARKS_PER_STEP)
     marks = table.descendants(low, high)
     return {oid for oid, rank in ranks.items() if marks[rank]}
 
