@@ -49,7 +49,7 @@ class Access:
     def grant(
         self, subject: str, role: Role, path: str, *, request_id: str | None = None
     ) -> AccessChange:
-        """Sets the role of a subject on a path.
+        """Sets the role of a user, a `@group` or `@anyone` on a path.
 
         Raises:
             NotFound: the user or the repository does not exist.
@@ -248,7 +248,9 @@ class Access:
         replace: bool = False,
         request_id: str | None = None,
     ) -> AccessChange:
-        """Gives the issuer's tokens rights by their claims. Replaces the binding of this name.
+        """Grants access to those tokens of an OpenID Connect issuer whose JWT claims match.
+
+        Replaces the binding of this name.
 
         Args:
             repositories: `team/app`, `team/` or `/`.
@@ -278,7 +280,7 @@ class Access:
         return self._change(request)
 
     def unbind(self, issuer: str, name: str, *, request_id: str | None = None) -> AccessChange:
-        """Removes a binding, which revokes the rights that it granted."""
+        """Revokes the access that `bind` granted to an issuer's tokens under this name."""
         request = pb.RemoveBindingRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=issuer, binding_name=name
         )

@@ -24,7 +24,7 @@ class Backup:
         return from_message(BackupStatus, answer.status)
 
     def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
-        """Returns when the archive can restore everything that was acknowledged before the call.
+        """Waits until the backup can restore all writes acknowledged before this call.
 
         Args:
             base: also write a new base of every group.

@@ -45,7 +45,9 @@ class Calls:
         return self._transport.endpoint_count
 
     def attempts(self, request_id: str, timeout_s: float | None = None) -> Attempts:
-        """Creates the retry state for `unary`. Without a `request_id`, it retries like a read."""
+        """Creates the retry state to pass to a unary call; without a `request_id`, the call is
+        retried like a read.
+        """
         return self._transport.attempts(request_id, timeout_s)
 
     def call(
@@ -54,7 +56,7 @@ class Calls:
         consistency: Consistency | None,
         timeout_s: float | None,
     ) -> Any:
-        """Makes the unary or streaming call that takes this request, for `Client.call`."""
+        """Calls the API method that takes `request`, whether it is unary or streaming."""
         method, messages = requests.checked(request)
         if timeout_s is not None and timeout_s <= 0:
             raise InvalidArgument.unsent("timeout_s has to be above 0")
@@ -75,7 +77,10 @@ class Calls:
         timeout_s: float | None = None,
         attempts: Attempts | None = None,
     ) -> Any:
-        """Makes a unary call. `attempts` replaces the method's default retry state."""
+        """Makes the unary call that takes `request`, with retries, and returns its response.
+
+        `attempts` replaces the method's default retry state.
+        """
         method = requests.method_of(request)
         requires_revision = requests.requires_revision(request)
         request = self._prepared(method, request, consistency)
@@ -95,7 +100,9 @@ class Calls:
         whole: Message | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """Makes a client-streaming call with `Transport.upload`. `first` has the request id."""
+        """Makes a client-streaming call, with retries, and returns its response; `first` is the
+        stream's first message, which holds the request id.
+        """
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
         with explaining_refusal(header):
@@ -110,7 +117,10 @@ class Calls:
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Generator[Any]:
-        """Yields the answers of a streaming call. `more` are further messages of the request."""
+        """Makes a server-streaming call, and yields its responses.
+
+        `more` are further messages of the request.
+        """
         method = requests.method_of(request)
         first = self._prepared(method, request, consistency)
         sent = (lambda: iter((first, *more))) if method.descriptor.client_streaming else None
@@ -134,11 +144,13 @@ class Calls:
         requires_revision: bool = False,
         timeout_s: float | None = None,
     ) -> Generator[Any]:
-        """Yields the responses of `Transport.stream`, without filling in the request's fields."""
+        """Makes a streaming call and yields its responses, but sends the messages as they are,
+        without filling in a request id or a consistency.
+        """
         method, header = requests.method_of(first), requests.header_of(first)
         attempts = self._attempts(method, header, timeout_s)
         attempts.has_callers_revision = requires_revision
-        if attempts.changes:  # the stream may break off before it tells the new revision
+        if attempts.changes:  # the stream may break off before it reports the revision
             self._session.moved(requests.repository_of(method, header))
         with explaining_refusal(header):
             stream = self._transport.stream(
@@ -151,7 +163,7 @@ class Calls:
                     yield answer
 
     def follow(self, request: Message, *, timeout_s: float | None = None) -> Generator[Any]:
-        """Yields the messages of an endless stream.
+        """Yields the responses of a streaming call that never ends, such as a watch for events.
 
         After a disconnect it continues from the last `cursor`, on any node.
 

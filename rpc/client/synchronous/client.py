@@ -144,7 +144,7 @@ class Client:
     ) -> Any:
         """Makes any call of the API. The class of the request, from `quorepo.v1`, names the method.
 
-        An empty `request_id` or `consistency` is filled in, on a copy. Failover, repeats and errors
+        An empty `request_id` or `consistency` is filled in, on a copy. Failover, retries and errors
         are those of the typed methods.
 
         Args:

@@ -105,7 +105,7 @@ class Cluster:
     def remove_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
-        """Removes a member permanently, dead or alive."""
+        """Removes a member permanently, whether it is running or not."""
         request = pb.RemoveNodeRequest(node=name)
         return self._change(request, dry_run, force, request_id)
 
@@ -118,7 +118,10 @@ class Cluster:
         force: str = "",
         request_id: str | None = None,
     ) -> MembershipAnswer:
-        """Readmits a node that runs on an empty disk. Give `peer_address` if it has moved."""
+        """Lets a member whose disk was lost or emptied rejoin the cluster as a new replica.
+
+        Give `peer_address` if it has moved.
+        """
         request = pb.ReplaceNodeRequest(node=name, peer_address=peer_address)
         return self._change(request, dry_run, force, request_id)
 
@@ -239,5 +242,5 @@ class Cluster:
         return self._calls.unary(request)
 
     def _as_a_read(self, request: Message) -> Any:
-        """Sends a change that has no request id, and retries it like a read: twice is harmless."""
+        """Sends an idempotent change that has no request id, and retries it like a read."""
         return self._calls.unary(request, attempts=self._calls.attempts(""))

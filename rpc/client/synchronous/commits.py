@@ -129,7 +129,10 @@ class Commits:
         return Listing(call)
 
     def pushed(self, repository: str) -> Listing[Commit]:
-        """Lists a pending change's commits that no visible ref had; needs a callback's token."""
+        """Lists the new commits of a push that a callback is being asked to approve.
+
+        New means that no visible ref had them. It needs the token that the callback received.
+        """
         return self.list(repository, "@{after}", exclusions=["@{before}"])
 
     def count(
@@ -145,7 +148,9 @@ class Commits:
         source_repository: str = "",
         consistency: Consistency | None = None,
     ) -> int:
-        """Counts the commits that `list` would return; stops at `count_max`, unless that is 0."""
+        """Counts the commits that `commits.list` would return, as `git rev-list --count` does;
+        stops at `count_max`, unless that is 0.
+        """
         request = pb.CountCommitsRequest(
             repository=repository,
             **_tips(source_repository, revisions),
@@ -339,7 +344,7 @@ class Commits:
     ) -> SearchResult:
         """Searches a commit's files for a text, or for a Python regular expression over UTF-8.
 
-        The search is bounded by matches, bytes and time: look at `truncated_by`.
+        The search is bounded by matches, bytes and time: check `truncated_by`.
 
         Args:
             paths: only files at or below these.

@@ -30,7 +30,9 @@ class PagedCall[Answer: Message, Row]:
     consistency: Consistency | None = None
 
     def pages(self, token: str, later_size: int = 0) -> Generator[Page[Row]]:
-        """Yields pages. Those after the first have `later_size`, unless the request has a size."""
+        """Fetches and yields a listing's pages from the page `token` on; pages after the first have
+        `later_size` rows, unless the request sets a size.
+        """
         request = self.request()
         request.page_token = token
         while True:
@@ -40,7 +42,7 @@ class PagedCall[Answer: Message, Row]:
                 break
             request.page_token = page.next_token
             request.page_size = request.page_size or later_size
-        if page.truncated_by:  # no other listing is ever cut
+        if page.truncated_by:  # no other listing is ever truncated
             raise codecs.truncation_error("the list of changed paths", page.truncated_by)
 
     def all_rows(self) -> Generator[Row]:
@@ -81,10 +83,13 @@ class Listing[Row](Generator[Row]):
         return self._rows.__next__()
 
     def send(self, value: None, /) -> Row:
+        """Returns the next row, as the generator protocol requires."""
         return self._rows.send(value)
 
     def throw(self, *error: Any) -> Row:
+        """Raises an exception inside the generator of rows."""
         return self._rows.throw(*error)
 
     def close(self) -> None:
+        """Closes the generator of rows, so that no more pages are fetched."""
         self._rows.close()

@@ -128,7 +128,10 @@ class Mirrors:
     def sync(
         self, path: str, url: str = "", *, request_id: str | None = None
     ) -> tuple[Mirror, ...]:
-        """Runs the mirrors now and waits. A failed run raises nothing: see each `status`."""
+        """Runs the mirrors of a path now, and waits until they finish.
+
+        A failed run raises nothing: see each `status`.
+        """
         request = pb.SyncMirrorsRequest(
             request_id=codecs.request_uuid(request_id), path=path, url=url
         )

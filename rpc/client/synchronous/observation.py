@@ -34,7 +34,10 @@ class Observation:
         return from_message(Cancellation, self._calls.unary(pb.CancelRequestRequest(id=id)))
 
     def profile(self, node: str, *, duration_s: float = 10.0) -> Profile:
-        """Samples all processes of a node for 0.1 to 120 seconds. A node takes one at a time."""
+        """Records a CPU profile of all processes of a node, for 0.1 to 120 seconds.
+
+        A node takes one at a time.
+        """
         request = pb.ProfileRequest(node=node, duration_s=duration_s)
         timeout_s = max(0.0, duration_s) + _PROFILE_ANSWER_S
         return from_message(Profile, self._calls.unary(request, timeout_s=timeout_s))

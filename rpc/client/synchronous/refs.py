@@ -138,7 +138,7 @@ class Refs:
         """Creates, moves and deletes refs to objects that the repository has, in one transaction.
 
         Args:
-            allow_partial: each ref by itself; look at the results.
+            allow_partial: each ref succeeds or fails by itself; check the results.
             override_rules: passes the rules that protect refs; only for an admin of `/`.
 
         Raises:
@@ -158,10 +158,10 @@ class Refs:
     def update_many(
         self, transactions: Sequence[RefTransaction]
     ) -> tuple[RefTransactionOutcome, ...]:
-        """Runs many transactions of `update` in one call, in one or several repositories.
+        """Runs many independent ref transactions in one call, in one or several repositories.
 
         The transactions are independent, and no order is promised between them. A transaction that
-        was refused, or whose outcome is not known, raises nothing: look at `error` of its outcome.
+        was refused, or whose outcome is not known, raises nothing: check `error` of its outcome.
 
         Raises:
             InvalidArgument, LimitExceeded, Unavailable: and nothing was changed.

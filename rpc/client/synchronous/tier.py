@@ -35,13 +35,16 @@ class Tier:
         return [from_message(NodeEviction, node) for node in answer.nodes]
 
     def files(self, *, page_token: str = "") -> TierFiles:
-        """Returns a page of the files that are uploaded or it, for `quorepo tier expire`."""
+        """Returns a page of the files that are in the tier or are waiting to be uploaded to it, for
+        `quorepo tier expire`.
+        """
         request = pb.ListTierFilesRequest(page_token=page_token)
         return from_message(TierFiles, self._calls.unary(request))
 
     def release(self, place: TierPlace, files: Sequence[str]) -> list[str]:
-        """Has the cluster release unneeded files for `quorepo tier expire`; returns those
-        released."""
+        """Makes the cluster stop relying on the tier's copies of those `files` that it no longer
+        needs, so that `quorepo tier expire` can delete them; returns those files.
+        """
         request = pb.ReleaseTierFilesRequest(
             tier_id=place.tier_id, cluster_id=place.cluster_id, files=files
         )

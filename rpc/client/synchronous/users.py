@@ -209,7 +209,9 @@ class Users:
     def _with_new_token(
         self, request: pb.AddUserRequest | pb.CreateTokenRequest, token: str | None = None
     ) -> NewCredential:
-        """Makes a token and sends its digest. A node's token could be lost with its answer."""
+        """Generates a token locally and sends only its digest, because a token that the node
+        generated would be lost if the response were.
+        """
         key = (request.request_id, request.user)
         token = token or self._unconfirmed_tokens.get(key) or new_token()
         request.token.sha256 = token_digest(token)

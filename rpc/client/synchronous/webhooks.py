@@ -84,11 +84,14 @@ class Webhooks:
         return tuple(from_message(Delivery, each) for each in answer.deliveries)
 
     def test(self, path: str, webhook: str = "") -> Delivery:
-        """Sends a ping. The result's `state` says whether the receiver took it."""
+        """Sends a test event, a ping, to a webhook's URL.
+
+        The result's `state` says whether the receiver took it.
+        """
         return self.redeliver(path, webhook, delivery="")
 
     def redeliver(self, path: str, webhook: str = "", *, delivery: str) -> Delivery:
-        """Sends a listed delivery once more, with the same id."""
+        """Resends a webhook event that `deliveries` lists, with the same delivery id."""
         request = pb.SendDeliveryRequest(
             request_id=codecs.request_uuid(None), path=path, webhook=webhook, delivery=delivery
         )
@@ -97,7 +100,9 @@ class Webhooks:
     def skip(
         self, path: str, webhook: str = "", *, delivery: str, request_id: str | None = None
     ) -> AccessChange:
-        """Abandons a failing delivery, or acknowledges that events were lost."""
+        """Skips a webhook's failing delivery, so that later events are sent, or acknowledges that
+        events were lost.
+        """
         request = pb.SkipDeliveryRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
