@@ -188,7 +188,7 @@ def test_doctor_behind_a_proxy_trusts_the_clusters_ca_for_other_nodes(configure,
     machine = Machine(config, None, None, timeout_s=PATIENCE_S)
     context, ca_pem = server_tls(tmp_path, 1)
     with stub_proxy(tmp_path, context) as served:
-        other = network_checks.Other("n2", served.address)
+        other = network_checks.PeerNode("n2", served.address)
         other.http = served.url("")
         assert next(network_checks.check_clocks(machine, [other])).severity == "skipped"
         config.cluster.tls.ca_file.write_bytes(ca_pem)

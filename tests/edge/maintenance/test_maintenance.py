@@ -363,7 +363,7 @@ def test_a_merge_that_is_not_short_waits_for_long_runs_and_shows_in_a_metric(
     never_searched: EdgeUnderTest, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = never_searched
-    monkeypatch.setattr(consolidation, "SHORT", maintenance_plan.Bound(1))
+    monkeypatch.setattr(consolidation, "SHORT", maintenance_plan.RewriteLimit(1))
 
     def shows(count: int) -> bool:
         return (

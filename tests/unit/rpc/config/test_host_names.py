@@ -111,7 +111,7 @@ def test_doctor_does_not_take_a_silent_address_for_a_wrong_clock(configure, monk
     machine = Machine(load_config(path), path, None, timeout_s=10)
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        other = network_checks.Other("git2", "")
+        other = network_checks.PeerNode("git2", "")
         other.http = f"http://git2:{server.server_port}"
 
         # Linux drops the packets of further callers once the queue is full.
