@@ -1,8 +1,11 @@
 """Lists commits as `git log` does, in the same order.
 
 Owns the order, the filters and git's simplification of history by paths. Without exclusions a
-walk reads no further than it has to. Source: git's revision.c; where clocks lie git lists too much
-of a range, this does not: the range comes from generations.
+walk reads no further than it has to. Source: git's revision.c.
+
+Git finds the excluded commits by date while it walks, and this finds them first, by generation.
+So git can list excluded commits if clocks were wrong. With paths, git can also simplify a merge to
+an excluded parent that it has not reached yet; this lists what git lists once it knows them all.
 """
 
 from __future__ import annotations

@@ -61,6 +61,7 @@ def check_walks(stored: StoredHistory, chance: random.Random) -> None:
         between = LogQuery(tips, others)
         assert hexes(commits_of(history, between)) == stored.lines("rev-list", f"{other}..{tip}")
         assert count_commits(history, between) == len(stored.lines("rev-list", f"{other}..{tip}"))
+        check_paths_in_range(stored, tip, other)
         counts = stored.git("rev-list", "--left-right", "--count", f"{tip}...{other}").split()
         assert count_diverging(history, *tips, *others) == tuple(map(int, counts))
         bases = merge_bases(history, tips[0], others)
@@ -78,6 +79,14 @@ def check_walks(stored: StoredHistory, chance: random.Random) -> None:
         bytes.fromhex(oid) for oid in stored.lines("for-each-ref", "--format=%(objectname)")
     ]
     assert containing(history, bytes.fromhex(target), all_heads) == set(map(bytes.fromhex, heads))
+
+
+def check_paths_in_range(stored: StoredHistory, tip: str, other: str) -> None:
+    # The search finds nothing, but makes git read all excluded commits before it simplifies merges.
+    excluded = ("--ignore-missing", f"^{other}^{{/no such message}}", f"^{other}")
+    query = LogQuery((bytes.fromhex(tip),), (bytes.fromhex(other),), paths=(b"d",))
+    expected = stored.lines("rev-list", *excluded, tip, "--", "d")
+    assert hexes(commits_of(stored.history, query)) == expected
 
 
 def check_filters(stored: StoredHistory, history: History, tip: str, chance: random.Random) -> None:
