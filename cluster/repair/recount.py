@@ -43,8 +43,9 @@ _READ_BYTES = 1024 * 1024
 def verdicts(
     totals: Mapping[str, bytes], voters: Collection[str]
 ) -> dict[str, Recount.Step.ValueType]:
-    """Decides, from the checksum that each node has recomputed from its rows, what the nodes that
-    agree with a majority must do with their stored checksums.
+    """Returns the nodes whose recomputed checksum equals a majority's, and so had a false alarm.
+
+    They rebuild their stored checksums if all voters agree, and otherwise suspend their checks.
     """
     by_total = collections.defaultdict(set)
     for node, total in totals.items():

@@ -8,7 +8,7 @@ from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field
 
 
 class Change(BaseModel):
-    """A change to a path: old_text with new_text, or text, or delete. A path may be repeated."""
+    """Edits a file (old_text, new_text), writes it (text) or deletes it. Paths may repeat."""
 
     model_config = ConfigDict(extra="forbid")
 

@@ -84,7 +84,7 @@ class State(msgspec.Struct, frozen=True):
         return bool(self.is_failing or self.left_alone_count or self.warning)
 
     def encode(self) -> bytes:
-        """Returns the stored form, which is JSON without spaces between its tokens.
+        """Returns the mirror's status as it is stored: JSON without spaces between its tokens.
 
         Apply searches these bytes for `is_evicted`, and the index `TROUBLED_MIRRORS` for the fields
         of `is_troubled`. `least_recently_read` extracts `read_ms` in SQL.

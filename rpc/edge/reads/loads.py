@@ -46,7 +46,8 @@ _NEXT_STEP = "try again; if it persists, tell the operator: quorepo tier status"
 
 
 class NeedsLoad(Exception):
-    """Raised when a read needs packs that have no lease, and so may be in cold storage only.
+    """Raised when a read needs packs that are not protected from eviction, and so may be in cold
+    storage only.
 
     Run the read inside `States.in_thread`, which then loads the packs.
     """

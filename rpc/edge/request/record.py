@@ -354,7 +354,7 @@ class Change(LoggedRequest):
 
 
 def current_change() -> Change | None:
-    """Returns the log record of the running task's request; None unless that is a write."""
+    """Returns the object that collects the current request's log line; None unless it writes."""
     work = get_logged_request()
     return work if isinstance(work, Change) else None
 

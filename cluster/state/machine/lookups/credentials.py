@@ -56,7 +56,7 @@ def expiring_count(connection: Connection, from_ms: int, to_ms: int, life_ms: in
 
 
 def last_owner(connection: Connection, token_id: str) -> list[str]:
-    """Returns the last owner of a token, if the history still records it. Only for the audit."""
+    """Returns the last user who had a token, if the access history still says. For the audit."""
     query = (
         f"SELECT subject FROM access_history {TOKEN_CHANGES} AND detail = ?"  # noqa: S608
         " ORDER BY log_index DESC LIMIT 1"
