@@ -389,7 +389,7 @@ class FetchHandler:
         self, view: RepositoryView, former: Sequence[bytes] = ()
     ) -> tuple[bytes, Negotiation]:
         """Negotiates the fetch, in which the old ref tips `former` may be wanted too, and returns
-        the view's digest and the result. The `former` tips may be wanted too.
+        the view's digest and the result.
         """
         request = self._request
         if former := former or await self._tips_for_checkout(view):

@@ -2,7 +2,7 @@
 commit graph.
 
 A fetch runs `Negotiate` first, which refuses wants that no visible tip reaches. `BuildPack` follows
-if `upload_pack.sends_pack` says so.
+if `fetch_answer.sends_pack` says so.
 """
 
 from __future__ import annotations

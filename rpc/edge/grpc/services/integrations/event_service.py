@@ -2,7 +2,7 @@
 
 A watcher holds no queue: it reads a page of the history, writes it to its client, and reads on
 from there. So a slow client costs a page of memory, and one that reads nothing loses its stream
-(`interceptor._write`). Where a client is stands in its cursor and nowhere else, so it resumes on
+(`write_message` in interceptor.py). Only its cursor holds a client's position, so it resumes on
 any node.
 """
 
