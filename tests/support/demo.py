@@ -63,6 +63,7 @@ class Demo:
         self, directory: Path, *options: str, nodes: int = 3, base_port: int | None = None
     ) -> None:
         self.directory = directory
+        self._output_file = directory.parent / f"{directory.name}.out"
         self._count = nodes
         self._options = options
         self._restarted: dict[str, subprocess.Popen[bytes]] = {}
@@ -91,14 +92,15 @@ class Demo:
         self.stop()
 
     def start(self) -> None:
-        self.log = (self.directory.parent / f"{self.directory.name}.out").open("ab")
-        self.process = subprocess.Popen(
-            [*self.wrapper, self.python, "-m", "quorepo", "demo", "--nodes", str(self._count),
-             "--data-dir", str(self.directory), "--base-port", str(self.base_port), *self._options],
-            stdout=self.log, stderr=subprocess.STDOUT, start_new_session=True,
-            env={**node_environment(), **self.environment},
-        )  # fmt: skip
-        for pattern in (Path(self.log.name).name, f"{self.directory.name}/logs/*", "*.restart.log"):
+        with self._output_file.open("ab") as output:
+            self.process = subprocess.Popen(
+                [*self.wrapper, self.python, "-m", "quorepo", "demo", "--nodes", str(self._count),
+                 "--data-dir", str(self.directory), "--base-port", str(self.base_port),
+                 *self._options],
+                stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
+                env={**node_environment(), **self.environment},
+            )  # fmt: skip
+        for pattern in (self._output_file.name, f"{self.directory.name}/logs/*", "*.restart.log"):
             node_logs.watch(self.directory.parent, pattern)
         description = self.directory / "demo.json"
         stale = description.stat().st_mtime_ns if description.exists() else 0
@@ -133,12 +135,11 @@ class Demo:
                 raise
         self._restarted.clear()
         self._with_variables.clear()
-        self.log.close()
         eventually(lambda: not any(n.alive() for n in self.nodes.values()), what="all nodes ended")
         node_logs.read()
 
     def output(self) -> str:
-        return Path(self.log.name).read_text()
+        return self._output_file.read_text()
 
     def kill(self, name: str) -> None:
         """kill -9 of the node's supervisor; returns once it and its children are gone."""
