@@ -39,7 +39,7 @@ _FORMATS = [
 _ZONES = {
     name: timezone(timedelta(hours=hours))
     for names, hours in {
-        "Z UT UTC GMT WET": 0,
+        "UT UTC GMT WET": 0,
         "WEST CET": 1,
         "CEST EET SAST": 2,
         "EEST MSK": 3,
@@ -65,7 +65,12 @@ _EPOCH = re.compile(
     r"(?: [-+][0-9]{4})?"
 )
 # The zone is the last word after the time of day, but date(1) prints the year after it.
-_ZONE = re.compile(r"(.*:[0-9]{2}.*?) (?![AP]M\b)([A-Z]+|[-+][0-9:]+)( [0-9]{4})?")
+_ZONE = re.compile(r"(.*:[0-9]{2}.*?)(?: |(?=Z$|[-+]))(?![AP]M\b)([A-Z]+|[-+][0-9:]+)( [0-9]{4})?")
+# `fromisoformat` takes any character after the date for the T, and an hour for a whole time. So it
+# reads 2030-01-31+02:00 as two o'clock, and 2030-01-31_14-05 as 14:00 at the offset -05.
+_TIME_OR_OFFSET = re.compile(
+    r"(?:[-0-9]{10}[-+]|[0-9]{8}\+)[0-9]{2}(?::?[0-9]{2})?|[-0-9]{8,10}.[0-9]{2}-[0-9]{2}"
+)
 # Mail ends with a comment. Go names the zone after its offset, and adds a monotonic clock.
 _COMMENT = re.compile(r" \([^()]*\)$|(?<= [-+][0-9]{4}) (?:[A-Z]+|[-+][0-9]+)(?: M=[-+][0-9.]+)?$")
 
@@ -169,6 +174,12 @@ def parse_date(text: str, today: date) -> datetime:
         seconds = epoch["any"] or f"{epoch['s']}.{(epoch['rest'] or '').lstrip('.')}"
         return datetime.fromtimestamp(float(seconds), UTC)
 
+    if _TIME_OR_OFFSET.fullmatch(text):
+        raise AmbiguousTime(
+            "may end with a time of day or an offset; write it as 2030-01-31T14:05, "
+            "or 2030-01-31T14:05+02:00"
+        )
+
     zone = ""
     if found := _ZONE.fullmatch(text):
         text, zone = found[1] + (found[3] or ""), found[2]
@@ -212,7 +223,7 @@ def _parse_format(text: str) -> datetime:
 
 def _in_zone(written: datetime, zone: str) -> datetime:
     """Gives a time its zone: an offset, an abbreviation, or if that is empty, the local zone."""
-    if zone.startswith(("+", "-")):
+    if zone == "Z" or zone.startswith(("+", "-")):
         return datetime.fromisoformat(written.isoformat() + zone)
 
     # The two folds differ where a change of the clocks repeats or skips the time.

@@ -36,6 +36,9 @@ def test_every_form_is_understood(local_zone):
         "yesterday": "29 22:00",
         "Yesterday 14:00": "30 12:00",
         "9:30 UTC": "31 09:30",
+        "9:30Z": "31 09:30",
+        "yesterday 14:00+01:00": "30 13:00",
+        "2030-01-10_08:00": "10 06:00",
         "2030-01-10": "09 22:00",
         "20300110": "09 22:00",
         "2030-01-10 08:00": "10 06:00",
@@ -100,6 +103,12 @@ def test_anything_else_is_refused(text):
         ("Mon Jan 15 14:04:05 2030", "which is a Tuesday"),
         ("2030-10-27 02:30", r"showed it twice .* \+0200 or \+0100"),
         ("2030-03-31T02:30", "skipped by the clocks"),
+        ("2030-01-15_14-05", "a time of day or an offset"),
+        ("2030-01-15-14-05", "a time of day or an offset"),
+        ("2030-01-15T14-05", "a time of day or an offset"),
+        ("20300115 14-05", "a time of day or an offset"),
+        ("2030-01-15+02:00", "a time of day or an offset"),
+        ("2030-01-15-05:00", "a time of day or an offset"),
     ],
 )
 def test_a_time_with_two_meanings_is_refused_by_name(text, cause, local_zone):
