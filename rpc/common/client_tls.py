@@ -6,6 +6,7 @@ They trust the same servers on every version of Python.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import re
 import ssl
@@ -59,7 +60,14 @@ def client_context(*, ca_file: Path | None = None, ca_pem: bytes | None = None) 
     """Returns a TLS context that trusts only the given CAs, or without any, those of the system.
     Blocks. Raises OSError."""
     cadata = None if ca_pem is None else ca_pem.decode()
-    context = ssl.create_default_context(cafile=ca_file, cadata=cadata)
+    try:
+        context = ssl.create_default_context(cafile=ca_file, cadata=cadata)
+    except ssl.SSLError as error:
+        if ca_file is None:
+            raise
+        cause = "it is not a file of valid PEM certificates; if it is UTF-16, save it as UTF-8"
+        raise OSError(errno.EINVAL, cause) from error
+
     context.sslsocket_class = IsolatedSocket
     # The default strict checks refuse a CA without `keyUsage`, which a plain
     # `openssl req -x509` makes and git accepts.

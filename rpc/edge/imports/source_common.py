@@ -177,15 +177,22 @@ class ByteCounter:
 
 
 def connections(settings: RemoteSettings) -> urllib3.PoolManager:
-    """Returns a connection pool that enforces the address and TLS settings of `[imports]`."""
-    return pool_manager(
-        allow_http=settings.allow_http,
-        allow_private=settings.allow_private,
-        redirects_max=settings.redirects_max,
-        idle_timeout_s=settings.idle_timeout_s,
-        ca_file=settings.ca_file,
-        proxy_url=settings.proxy_url,
-    )
+    """Returns a connection pool that enforces the address and TLS settings of `[imports]`.
+
+    Raises RequestFailed if the CAs cannot be loaded.
+    """
+    try:
+        return pool_manager(
+            allow_http=settings.allow_http,
+            allow_private=settings.allow_private,
+            redirects_max=settings.redirects_max,
+            idle_timeout_s=settings.idle_timeout_s,
+            ca_file=settings.ca_file,
+            proxy_url=settings.proxy_url,
+        )
+    except OSError as error:
+        words = f"this node cannot load imports.ca_file: {error.strerror}"
+        raise RequestFailed("SourceFailed", words) from error
 
 
 def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> RequestFailed:

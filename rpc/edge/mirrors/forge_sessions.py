@@ -148,7 +148,7 @@ class ForgeSessions:
         """
         # These load urllib3, which an edge without caches does not need.
         from quorepo.rpc.edge.imports.source_client import SourceClient
-        from quorepo.rpc.edge.imports.source_common import connections, report
+        from quorepo.rpc.edge.imports.source_common import RequestFailed, connections, report
 
         mirror.source.check(self.config)
         await self.authorizer.require_outbound(learner_may=True)
@@ -156,7 +156,10 @@ class ForgeSessions:
         if self._connections is None:
             if self._load_cas is None:
                 self._load_cas = ExternalCall("the CAs for imports", lambda: connections(settings))
-            self._connections = await self._load_cas.run()
+            try:
+                self._connections = await self._load_cas.run()
+            except RequestFailed as error:
+                raise error_of(report(settings, error)) from error
             self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
         client = SourceClient(
             self._connections, settings, convert=lambda f: error_of(report(settings, f))

@@ -78,6 +78,12 @@ def test_https_with_a_certificate_that_is_trusted_and_one_that_is_not(
         unknown = failed(api, path, source.url("app.git"))
         assert unknown.error_reason == "SOURCE_FAILED"
         assert "certificate" in unknown.error_message.lower()
+        (tmp_path / "utf-16.pem").write_text(ca_file.read_text(), encoding="utf-16")
+        configure(api, allow_http=False, ca_file=tmp_path / "utf-16.pem")
+        unreadable = failed(api, path, source.url("app.git"))
+        assert unreadable.error_reason == "SOURCE_FAILED"
+        assert "cannot load imports.ca_file" in unreadable.error_message
+        assert "save it as UTF-8" in unreadable.error_message
         configure(api, allow_http=False, ca_file=ca_file)
         another = failed(api, path, source.url("app.git").replace("localhost", "127.0.0.1"))
         assert "certificate" in another.error_message.lower()

@@ -344,6 +344,15 @@ def test_only_an_outage_gives_old_refs(old, cache, work, tmp_path, status, refus
         assert str(status) in refusal(WorkTree(tmp_path / "by id"), old.here, old.first)
 
 
+def test_an_unreadable_ca_file_is_named(api, old, cache, work, tmp_path, monkeypatch):
+    cache()
+    edge = api.under_test.edge
+    monkeypatch.setitem(edge.config.imports.__dict__, "ca_file", tmp_path / "missing.pem")
+    for loaded in ("_connections", "_load_cas"):  # as after a restart
+        monkeypatch.setattr(edge.mirrors.caches.sessions, loaded, None)
+    assert "cannot load imports.ca_file" in refusal(work, old.here, "main")
+
+
 def test_in_an_outage_no_other_branch_passes_for_the_default(api, old, cache, work, tmp_path):
     cache()
     commit = advance(old, "topic")
