@@ -1,7 +1,11 @@
 """What a core learns, remembers and forgets of its members' hidden refs and retentions."""
 
+import asyncio
+from unittest import mock
+
 import pytest
 
+from quorepo.cluster.members import safeguards
 from quorepo.cluster.members.safeguards import FILE_NAME, SafeguardWatch, read_safeguards
 from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.internal.v1.core_pb2 import CoreStatus
@@ -78,3 +82,52 @@ async def test_a_damaged_file_is_incomplete_until_it_is_rewritten(tmp_path):
 
     await watch.record_statuses(["n1"], [])
     assert start(tmp_path, "n2").in_force() == STRICT
+
+
+async def test_a_member_that_knows_all_settings_completes_a_new_disk_without_a_majority(tmp_path):
+    new = start(tmp_path, "n5", is_new_disk=True)
+    await new.record_statuses(["n1", "n2", "n3", "n4"], [status_of(start(tmp_path, "n1", STRICT))])
+    assert new.in_force() == STRICT
+
+
+async def test_a_disk_of_the_last_release_is_complete_without_an_answer(tmp_path):
+    old = start(tmp_path, "n2")
+    assert read_safeguards(tmp_path / "n2") is None
+
+    await old.record_statuses(["n1", "n3"], [])
+    assert old.in_force() == LAX
+
+
+async def test_a_member_polls_the_others_often_only_until_it_has_heard_one(tmp_path, monkeypatch):
+    new, strict = start(tmp_path, "n2", is_new_disk=True), start(tmp_path, "n1", STRICT)
+    others = mock.Mock(side_effect=[None, ["n1"], ["n1"], ["n1"], asyncio.CancelledError])
+    ask = mock.AsyncMock(side_effect=[[], [status_of(strict)]])
+    rounds = []
+
+    async def next_tick(interval_s):
+        rounds.append((interval_s < 1, ask.await_count, list(new.in_force().hidden_refs)))
+
+    monkeypatch.setattr(safeguards, "next_tick", next_tick)
+    with pytest.raises(asyncio.CancelledError):
+        await new.run(others, ask, lambda: [status_of(start(tmp_path, "n1"))])
+
+    assert rounds == [(True, 0, []), (True, 1, []), (False, 2, ["refs/internal"]), (False, 2, [])]
+
+
+async def test_unchanged_settings_are_not_written_again(tmp_path, monkeypatch):
+    watch, statuses = start(tmp_path, "n2"), [status_of(start(tmp_path, "n1", STRICT))]
+    await watch.record_statuses(["n1"], statuses)
+
+    monkeypatch.setattr(safeguards, "write_durably", write := mock.Mock())
+    await watch.record_statuses(["n1"], statuses)
+    write.assert_not_called()
+
+
+async def test_settings_that_cannot_be_written_apply_and_warn_once(tmp_path, monkeypatch, caplog):
+    watch, statuses = start(tmp_path, "n2"), [status_of(start(tmp_path, "n1", STRICT))]
+    monkeypatch.setattr(safeguards, "write_durably", mock.Mock(side_effect=OSError("disk full")))
+
+    for _ in range(2):
+        await watch.record_statuses(["n1"], statuses)
+    assert watch.in_force() == STRICT
+    assert [record.levelname for record in caplog.records] == ["WARNING"]

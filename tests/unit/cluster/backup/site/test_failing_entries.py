@@ -223,3 +223,15 @@ def test_the_old_journal_is_kept_after_a_break_at_each_step(cluster, history):
     assert (done.exit_code, cluster.pushes("n1")) == (0, "ab")
     with Journal.open(cluster.folder / "n1/before-recover/tested/journal") as journal:
         assert (journal.first_index(1), journal.last_index(1)) == (1, 5)
+
+
+def test_a_difference_or_a_receipt_after_the_dropped_entry_does_not_count(cluster, history):
+    kept_ms = history.logs[1].entries[2].time_ms
+    log = cluster.archive(History().push("ab"))[1]
+    log.archive.create(log.receipt_name(Stamp(3, kept_ms, kept_ms + 1000)))
+    cluster.write("n2", History().push(["a", "b", BUG]).copy(1000).push("x"), applied=BEHIND)
+    stop_at_the_bug(cluster, history, ["n1"])
+
+    preview = cluster.preview("n1", DROP, "--lost=n3", compare=["n2"])
+    assert preview["disagreements"] == []
+    assert preview["result"][1]["not_known_after_ms"] == kept_ms

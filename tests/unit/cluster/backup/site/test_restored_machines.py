@@ -1,14 +1,14 @@
 """A recovery takes the disks of machines from snapshots, and never joins two histories."""
 
-import itertools
+import asyncio
 
 import pytest
 from support.backup.stopped_cluster import History, StoppedCluster
 
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.site.old_site import OldSite
-from quorepo.cluster.backup.site.takeover import Takeover
-from quorepo.cluster.members.histories import EntryStamp, LogSummary, Relation, compare
+from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
+from quorepo.cluster.members.lost_majority import inspect_disk
 from quorepo.cluster.wrong_disk import read_wrong_disk, record_wrong_disk
 
 HOUR_MS = 3_600_000
@@ -184,52 +184,33 @@ def test_an_archive_without_an_overlap_stops_a_recovery_but_no_takeover(cluster,
     assert cluster.pushes("n1") == "abcd"
 
 
-def trail(text, certain=0, first=1):
-    """`text` has a term and a time for each entry; `-` after them marks a no-op."""
-    marks = (EntryStamp(int(one[0]), int(one[1]), not one.endswith("-")) for one in text.split())
-    return LogSummary(dict(enumerate(marks, first)), certain)
+def test_a_replaced_change_is_another_history_once_the_disks_are_exported(cluster, snapshot):
+    cluster.write("n1", snapshot.copy(HOUR_MS).elect(2).push("x"))
+    cluster.write("n3", snapshot.push("b"), applied={1: 2})
+
+    assert relations(cluster.preview("n1", "--exported", compare=["n3"])) == {(1, "different")}
 
 
-SAME, REPLACED, DIFFERENT, UNKNOWN, _ = Relation
-AFTER_SNAPSHOT = LogSummary({2: EntryStamp(1, 2, is_exact=False)}, 2)
+def complete_until(*disks, fresh_ms):
+    """Returns by group until when the first disk is reported to have all acknowledged writes."""
+    own, *others = (asyncio.run(inspect_disk(disk, (0, 1))) for disk in disks)
+    settings = TakeoverSettings(cause="recover", peer_address="n1", fresh_ms=fresh_ms)
+    report = Takeover(own, settings, others).preview({})
+    return [one["not_known_after_ms"] for one in report["result"]]
 
 
-@pytest.mark.parametrize(
-    ("one", "other", "expected"),
-    [
-        (trail("11 12"), trail("11 12 13"), SAME),
-        (trail("11 12"), trail("12 13", first=2), SAME),
-        (trail("11 12"), trail("13", first=3), UNKNOWN),
-        (trail("11 12"), trail("11 13"), DIFFERENT),
-        (trail("11 12"), trail("11 23"), REPLACED),
-        (trail("11 12", certain=2), trail("11 23"), DIFFERENT),
-        (trail("11 12-"), trail("11 23"), SAME),
-        (trail("11 12 34"), trail("11 23 35"), DIFFERENT),
-        (trail("11 12"), trail("23", first=2), UNKNOWN),
-        (trail("11 12 13"), trail("11 14 13"), DIFFERENT),  # Raft has spliced two histories
-        (AFTER_SNAPSHOT, trail("11 12 13"), SAME),
-        (AFTER_SNAPSHOT, trail("11 15 16"), UNKNOWN),
-        (AFTER_SNAPSHOT, trail("11 22"), DIFFERENT),
-    ],
-)
-def test_two_logs_are_compared_by_terms_and_times(one, other, expected):
-    restored = DIFFERENT if expected == REPLACED else expected
-    for pair in itertools.permutations((one, other)):
-        assert compare(*pair, may_be_restored=False).relation == expected
-        if expected != UNKNOWN:
-            assert compare(*pair, may_be_restored=True).relation == restored
+def test_the_last_contact_with_a_majority_counts_only_for_a_log_that_is_not_in_doubt(
+    cluster, snapshot
+):
+    snapshot.change_access(note_use={})
+    ends_ms = [log.entries[-1].time_ms for log in snapshot.logs.values()]
+    fresh_ms = max(ends_ms) + 2 * HOUR_MS
+    shorter = cluster.write("n1", snapshot)
+    one = cluster.write("n2", snapshot.copy(HOUR_MS).push("x"))
+    other = cluster.write("n3", snapshot.push("b"))
 
+    assert complete_until(shorter, one, other, fresh_ms=fresh_ms) == [fresh_ms, fresh_ms]
+    assert complete_until(one, other, fresh_ms=fresh_ms) == ends_ms, "until the logs diverge"
 
-@pytest.mark.parametrize(
-    ("other", "expected"),
-    [
-        (trail("11 12 23"), True),
-        (trail("11 12 23- 34-"), False),
-        (trail("11 23-"), True),  # the no-op has replaced a change
-        (trail("25- 36-", first=5), True),  # the compacted entries may be changes
-    ],
-)
-def test_a_log_is_behind_unless_the_other_adds_only_noops(other, expected):
-    own = trail("11 12", certain=1)
-    assert own.is_behind(other) == expected
-    assert not other.is_behind(own)
+    refuse(shorter)
+    assert complete_until(shorter, fresh_ms=fresh_ms) == ends_ms

@@ -16,14 +16,20 @@ from support.state.wrong_rows import change_rows
 
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.succession import lease_name
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.site import old_site
 from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members import safeguards
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.lost_majority import inspect_disk, refuse_unfinished_recovery
+from quorepo.cluster.members.lost_majority import (
+    RecoveryProgress,
+    inspect_disk,
+    refuse_unfinished_recovery,
+)
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import connect_writer
@@ -88,10 +94,11 @@ class Lost:
                     store.apply_batch(entries[:applied], DiskActions(layout))
         return disk
 
-    def takeover(self, disk, **more):
-        url = self.root.as_uri()
-        settings = TakeoverSettings(cause="recover", peer_address="here", url=url, **more)
-        return Takeover(asyncio.run(inspect_disk(disk, (0, 1))), settings)
+    def takeover(self, disk, compared=(), **more):
+        more = {"url": self.root.as_uri()} | more
+        settings = TakeoverSettings(cause="recover", peer_address="here", **more)
+        own, *others = (asyncio.run(inspect_disk(one, (0, 1))) for one in (disk, *compared))
+        return Takeover(own, settings, others)
 
     def recover(self, disk, **more):
         takeover = self.takeover(disk, **more)
@@ -366,3 +373,70 @@ def test_a_damaged_survivor_is_refused_until_its_rows_are_accepted(lost):
     for group in (0, 1):
         with contextlib.closing(StateStore.open(GroupLayout(disk, group))) as store:
             store.read("checking", check_everything)
+
+
+def test_a_superseded_disk_is_refused_unless_no_archive_is_configured(lost):
+    lost.push("a")
+    FenceRecord("tested", timeline=1, superseded_by=2).save(disk := lost.survivor())
+
+    with pytest.raises(Rejected, match="superseded by timeline 2"):
+        lost.takeover(disk, without_archive=True)
+    assert not lost.takeover(disk, url="").is_prepared
+
+
+def test_a_failed_retry_of_the_claim_does_not_let_the_superseded_node_start(lost):
+    lost.push("a")
+    lost.takeover(disk := lost.survivor()).claim(print)
+
+    with failpoints.enabled("archive.create.before", "error"), pytest.raises(ArchiveUnavailable):
+        lost.takeover(disk).claim(print)
+    assert RecoveryProgress.read(disk) is not None
+
+
+def test_a_planned_switch_with_all_entries_finishes_and_writes_the_new_cluster_id(lost, tmp_path):
+    lost.push("a")
+    (takeover := lost.takeover(lost.survivor(), marker=tmp_path / "marker")).claim(print)
+
+    report = takeover.complete({1: 1}, must_be_whole=True)
+    assert (tmp_path / "marker").read_text() == f"{report['new_cluster_id']}\n"
+
+
+def test_laxer_settings_that_appear_after_the_claim_are_refused(lost):
+    lost.push("a")
+    (takeover := lost.takeover(lost.survivor())).claim(print)
+    lost.directory.write_base(safeguards=Safeguards(never_prunes=True))
+
+    with pytest.raises(Rejected, match="prune = false"):
+        takeover.complete({})
+
+
+@pytest.mark.parametrize(("without_archive", "archived"), [(False, [0, 1]), (True, [])])
+def test_a_retry_after_the_states_are_built_repeats_no_decision(lost, without_archive, archived):
+    lost.push("a")
+    disk = lost.survivor()
+    (disk / safeguards.FILE_NAME).write_text('{"members": {"n9": {"neverPrunes": true}}}')
+    with failpoints.enabled("recover.after_group", "error"), pytest.raises(OSError):
+        lost.recover(disk, without_archive=without_archive, allow_laxer_settings=True)
+
+    progress = RecoveryProgress.read(disk)
+    del progress.report["archived_groups"]  # as an older release has written it
+    progress.save(disk)
+    lost.push("b", archived=False)
+
+    retry = lost.takeover(disk, [lost.survivor(name="n2")])
+    report = retry.preview({})
+    assert (report["result"], report["archived_groups"]) == (progress.report["result"], archived)
+    retry.check(report)
+    assert retry.most_advanced(report).data_dir == disk
+
+
+def test_a_preview_names_the_old_lease_and_the_hole_in_the_archive(lost, archive):
+    lost.push("a")
+    disk = lost.survivor()
+    lost.push("bc")
+    lost.segments["b"].unlink()
+    archive.create(lease_name(1, 7000))
+
+    report = lost.takeover(disk).preview({1: 2})
+    assert report["lease_s"] == 7
+    assert "entries 2 to 3" in report["missing"][0]
