@@ -3,13 +3,18 @@
 import contextlib
 import shutil
 import sqlite3
+from pathlib import Path
 
 import pytest
 from support.backup.lost_cluster import contents
 from support.state.state_log import Log, RecordingFiles
 
+from quorepo.cluster.disk import boots
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.usable_disk import refuse_unusable_disk
+from quorepo.cluster.raft import segment, votes
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.generations import out_of_service_file
 from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL, LEVEL_MIN, Registration, Wait
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.state.sums.head import schema_crc
@@ -146,3 +151,51 @@ def test_damage_that_looks_like_a_newer_release_is_left_to_the_repair(data_dir, 
     before = contents(data_dir)
     refuse_unusable_disk(data_dir, "n1", holds_level=False)
     assert contents(data_dir) == before
+
+
+def write_member(data_dir):
+    """Writes the disk of a node that has joined a cluster and voted, but has no state yet."""
+    (data_dir / "votes").mkdir(parents=True)
+    identity = NodeIdentity.open(data_dir, "n1")
+    identity.joined("tested", log_pb2.Configuration(actor="test")).save(data_dir)
+    Journal.open(data_dir / "journal").close()
+    votes.VoteFile(data_dir / "votes" / "group-0.vote").store(1, None)
+
+
+@pytest.mark.parametrize("module", [boots, segment, votes], ids=["boots", "journal", "vote"])
+def test_a_file_of_a_newer_format_is_refused(data_dir, monkeypatch, module):
+    with monkeypatch.context() as newer:
+        newer.setattr(module, "FORMAT_VERSION", module.FORMAT_VERSION + 1)
+        write_member(data_dir)
+
+    with pytest.raises(FatalError) as refused:
+        refuse_unusable_disk(data_dir, "n1", holds_level=False)
+    assert refused.value.exit_code == FatalError.EXIT_CONFIG
+
+
+def test_a_damaged_vote_is_left_to_the_start(data_dir):
+    write_member(data_dir)
+    (data_dir / "votes" / "group-0.vote").write_bytes(b"damaged")
+    refuse_unusable_disk(data_dir, "n1", holds_level=False)
+
+
+def test_a_state_that_is_out_of_service_is_left_to_the_repair(data_dir):
+    write_disk(data_dir, LEVEL + 1)
+    Path(out_of_service_file(GroupLayout(data_dir, 0))).touch()
+    refuse_unusable_disk(data_dir, "n1", holds_level=False)
+
+
+@pytest.mark.parametrize("content", [b"", b"S"])
+def test_a_truncated_state_is_left_to_the_repair(data_dir, content):
+    write_disk(data_dir, LEVEL, is_killed=True)
+    (path,) = data_dir.glob("groups/0/state.*.sqlite3")
+    path.write_bytes(content)
+
+    before = contents(data_dir)
+    refuse_unusable_disk(data_dir, "n1", holds_level=False)
+    assert contents(data_dir) == before
+
+
+def test_an_emptied_disk_is_usable_with_the_former_replicas_record_of_starts(tmp_path):
+    boots.begin_boot(tmp_path, "n1@former")
+    refuse_unusable_disk(tmp_path, "n1", holds_level=False)
