@@ -11,14 +11,16 @@ from quorepo.storage.history.diff.changed_paths import changed_paths
 from quorepo.storage.operations.merging import Merge, Pick, Rebase, check_merge, combine
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import rewritten
-from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from support.git import git
 from support.repositories.packing import IDENT, PackStore
 
 PLAIN, EXECUTABLE, LINK, SUBMODULE, FOLDER = 0o100644, 0o100755, 0o120000, 0o160000, 0o40000
-_LENIENT = FsckPolicy({"missingAuthor": "ignore", "zeroPaddedFilemode": "ignore"})
+_LENIENT = FsckPolicy(
+    {"badTimezone": "ignore", "missingAuthor": "ignore", "zeroPaddedFilemode": "ignore"}
+)
 Files = Mapping[str, bytes | tuple[int, bytes]]  # a plain file's content, or mode and content
 
 
@@ -58,6 +60,10 @@ class SmallHistory:
             self._store.add(pack.getvalue(), fsck=_LENIENT)
             self._unstored = NewObjects(self._store.packs)
         return self._store.packs
+
+    def description(self) -> PackSetDescription:
+        """The repository as a job gets it. Read `packs` first, which stores the new commits."""
+        return self._store.description()
 
     def commit(
         self,

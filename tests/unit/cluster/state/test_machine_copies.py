@@ -180,6 +180,21 @@ def test_partial_fork_omits_a_ref_that_equals_a_hidden_prefix(machine: Machine) 
     assert machine.refs("fork") == {"secretary": 1}
 
 
+@pytest.mark.parametrize(
+    ("globs", "taken"),
+    [
+        (["refs/heads/a*", "refs/heads/ab*"], ["a", "ab"]),
+        (["refs/heads/a?", "refs/heads/m*"], ["ab", "main"]),
+        (["*b"], ["ab", "b"]),
+    ],
+)
+def test_partial_fork_copies_each_matching_ref_once(machine: Machine, globs, taken) -> None:
+    machine.push(*(update(f"refs/heads/{name}", 1) for name in ("a", "ab", "b")))
+    only = log_pb2.SomeRefs(globs=globs)
+    machine.apply(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY, only=only))
+    assert list(machine.refs("fork")) == taken
+
+
 def test_fork_of_a_missing_source_or_to_an_existing_id_is_rejected(machine: Machine) -> None:
     refused = {
         ("fork", "nothing"): log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND,
