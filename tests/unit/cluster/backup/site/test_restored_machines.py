@@ -1,6 +1,7 @@
 """A recovery takes the disks of machines from snapshots, and never joins two histories."""
 
 import asyncio
+import json
 
 import pytest
 from support.backup.stopped_cluster import History, StoppedCluster
@@ -214,3 +215,18 @@ def test_the_last_contact_with_a_majority_counts_only_for_a_log_that_is_not_in_d
 
     refuse(shorter)
     assert complete_until(shorter, fresh_ms=fresh_ms) == ends_ms
+
+
+def test_a_second_site_uses_an_archive_that_it_cannot_compare(cluster, snapshot):
+    cluster.archive(snapshot)
+    cluster.write("n1", snapshot.push("bcd"), first=4)
+
+    done = cluster.run("n1", "cluster", "take-over", "--dry-run", "-o", "json")
+    assert json.loads(done.stdout)["archived_groups"] == [0, 1]
+
+
+def test_only_a_refused_disk_is_listed_as_an_older_copy(cluster, snapshot):
+    cluster.write("n1", snapshot)
+    refuse(cluster.write("n2", snapshot))
+
+    assert [one["node"] for one in cluster.preview("n1", compare=["n2"])["older_copies"]] == ["n2"]

@@ -440,3 +440,8 @@ def test_a_preview_names_the_old_lease_and_the_hole_in_the_archive(lost, archive
     report = lost.takeover(disk).preview({1: 2})
     assert report["lease_s"] == 7
     assert "entries 2 to 3" in report["missing"][0]
+
+
+def test_a_recovery_that_drops_no_entry_keeps_no_old_journal(lost):
+    lost.push("a")
+    assert lost.recover(lost.survivor())["kept_journal"] is None
