@@ -7,8 +7,9 @@ import pytest
 from support.bare_edge import STORAGE, bare_edge
 from support.proposals import ADMIN, Commit, proposed, store
 
-from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK
+from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1.log_pb2 import ForkRepository, SetHead
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.callbacks.callback_sender import CallbackResponse
 from quorepo.rpc.edge.callbacks.records import record_of
 from quorepo.rpc.edge.request.origin import Origin, Step
@@ -319,6 +320,29 @@ async def test_a_rename_skips_a_rule_only_for_an_admin_of_a_folder_with_an_equal
     node.rule("team/old/", "main", set_from="team/", **limit)
     assert await passes(both)
     assert not await passes(source)
+
+
+async def test_an_equal_rule_of_a_folder_that_the_user_cannot_change_does_not_count(node, app):
+    user = node.user("admin", app)
+    node.grant(user.user, "admin", "team/new/")
+    for folder in ("team/", "team/new/"):
+        node.rule(folder, "main", max_file_bytes=1)
+
+    with pytest.raises(RefsRefused):
+        await rename(node, app, "team/new/app", user)
+
+
+async def test_a_rule_that_is_removed_during_the_comparison_still_applies(node, app, monkeypatch):
+    def administers(_guard, _identity, _resource):
+        node.policy(RULE, "new/", "main", b"")
+        return True
+
+    node.rule("/", "main", max_file_bytes=1)
+    node.rule("new/", "main", max_file_bytes=1)
+    monkeypatch.setattr(Guard, "administers", administers)
+
+    with pytest.raises(RefsRefused):
+        await rename(node, app)
 
 
 # ---- the refs at their new path
