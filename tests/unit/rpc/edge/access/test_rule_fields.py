@@ -4,11 +4,20 @@ import dataclasses
 import inspect
 from typing import get_args
 
+import pytest
+
 from quorepo.rpc.cli.access import rule as command
 from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.edge.access.path_limits import Ban
 from quorepo.rpc.edge.access.ref_rules import RefRule
-from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, RESTRICTIONS, Trait, fields_with
+from quorepo.rpc.edge.access.rule_fields import (
+    OTHER_FIELDS,
+    RESTRICTIONS,
+    Trait,
+    fields_with,
+    restricts_as_much,
+    restricts_refs_equally,
+)
 from quorepo.v1 import options_pb2
 from quorepo.v1.rule_pb2 import Rule, SetRuleRequest
 
@@ -46,3 +55,30 @@ def test_each_restriction_can_be_set_by_the_command_and_the_client():
     assert fields_with(Trait.QUOTA) == command._QUOTA
     assert fields_with(Trait.BAN) == command._BANS == get_args(Ban)
     assert set(RESTRICTIONS) <= set(inspect.signature(Rules.set).parameters)
+
+
+@pytest.mark.parametrize(
+    ("strict", "lax"),
+    [
+        ({"no_force": True}, {}),
+        ({"max_file_bytes": 1}, {"max_file_bytes": 2}),
+        ({"pushers": ["a"]}, {}),
+        ({"pushers": ["a"]}, {"pushers": ["a", "b"]}),
+        ({"protected_files": ["x"], "file_editors": ["a"]}, {}),
+        ({"protected_files": ["x"]}, {"protected_files": ["x"], "file_editors": ["a"]}),
+    ],
+)
+def test_a_stricter_rule_restricts_as_much_as_a_laxer_one_but_not_the_reverse(strict, lax):
+    strict, lax = Rule(**strict), Rule(**lax)
+
+    assert restricts_as_much(strict, lax)
+    assert not restricts_as_much(lax, strict)
+    assert not restricts_refs_equally(strict, lax)
+
+
+def test_a_rule_for_other_files_does_not_restrict_as_much():
+    assert not restricts_as_much(Rule(protected_files=["x"]), Rule(protected_files=["y"]))
+
+
+def test_rules_that_name_the_same_users_in_another_order_are_equal():
+    assert restricts_refs_equally(Rule(pushers=["a", "b"]), Rule(pushers=["b", "a"]))

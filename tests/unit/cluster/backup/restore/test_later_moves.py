@@ -1,0 +1,61 @@
+"""Restored access settings are matched with their versions in folders that were moved later."""
+
+import pytest
+
+from quorepo.cluster.backup.restore.later_moves import LaterMoves
+from quorepo.cluster.state.machine.schema.policy_kinds import FOLDER_MOVE
+from quorepo.internal.v1.webhook_pb2 import StoredWebhook
+from quorepo.v1.access_pb2 import Binding
+
+BEGUN = (f"{FOLDER_MOVE} set", "old/", "new/", "copying")
+EMPTIED = (f"{FOLDER_MOVE} set", "old/", "new/", "clearing")
+ENDED = (f"{FOLDER_MOVE} remove", "old/", "new/", "")
+OTHER_ENDED = (f"{FOLDER_MOVE} remove", "other/", "new/", "")
+REVOKED = ("revoke", "bob", "old/", "")
+
+
+def test_a_path_follows_a_move_from_its_start_but_its_callback_only_once_it_has_left():
+    begun, emptied = LaterMoves([BEGUN]), LaterMoves([BEGUN, EMPTIED])
+
+    assert begun.scopes("old/app") == emptied.scopes("old/app") == ["old/app", "new/app"]
+    assert (begun.last_scope("old/"), emptied.last_scope("old/")) == ("old/", "new/")
+    assert emptied.scopes("older/app") == ["older/app"]
+
+
+@pytest.mark.parametrize(
+    ("later", "is_kept"),
+    [
+        ([ENDED], True),
+        ([REVOKED, ENDED], True),  # the move itself removes the old grants
+        ([OTHER_ENDED, REVOKED], True),
+        ([ENDED, ("revoke", "bob", "other/", "")], True),
+        ([ENDED, ("grant", "bob", "old/", "read")], True),
+        ([ENDED, REVOKED], False),
+    ],
+)
+def test_a_moved_grant_counts_in_its_old_folder_unless_it_was_revoked_after_the_move(
+    later, is_kept
+):
+    roles = {"new/sub/": "write", "other/": "read"}
+    moved = {"old/sub/": "write"} if is_kept else {}
+
+    assert LaterMoves([BEGUN, EMPTIED, *later]).roles_before("bob", roles) == roles | moved
+
+
+def test_a_binding_is_the_same_only_if_a_move_explains_its_difference():
+    def binding(*paths):
+        return Binding(repositories=paths).SerializeToString()
+
+    moves = LaterMoves([BEGUN])
+    assert moves.is_same_binding(binding("old/a"), binding("old/a", "new/a"))
+    assert not moves.is_same_binding(binding("old/a"), binding("new/b"))
+    assert not moves.is_same_binding(binding(), b""), "it was removed"
+
+
+def test_a_webhook_gets_its_former_folders_back_only_after_a_move():
+    then = StoredWebhook(secret="old").SerializeToString()
+    later = StoredWebhook(secret="new", spans=[{"scope": "old/"}]).SerializeToString()
+
+    assert LaterMoves([]).unmoved_webhook(then, later) == later
+    unmoved = LaterMoves([BEGUN]).unmoved_webhook(then, later)
+    assert StoredWebhook.FromString(unmoved) == StoredWebhook(secret="new")
