@@ -36,6 +36,7 @@ from quorepo.cluster.state.lookups import (
     restrictions,
     undo,
 )
+from quorepo.cluster.state.machine import chosen_refs
 from quorepo.cluster.state.machine.apply import apply_entry
 from quorepo.cluster.state.machine.lookups import (
     access,
@@ -189,6 +190,7 @@ STORAGE = [
 STORAGE_LOOKUPS = [
     (by_key.snapshot_in, "app", 1),
     (by_key.refs_in, "new", b"refs/tags/"),
+    (chosen_refs.matching, "app", log.SomeRefs(globs=["refs/*"])),
     (patch_of_view,),
     (removable,),
     (confirmed_evictions,),
