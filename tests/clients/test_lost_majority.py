@@ -23,6 +23,14 @@ SETTINGS = (
     "callbacks.allow_private=true",
     "raft.leader_fallback_timeout_s=10",  # the leader proposes every push before it steps down
 )
+# Half a second after its last read index, an edge asks a majority for the rights again, and refuses
+# the push before the log has it. Killing the followers can take longer.
+RIGHTS_STAY_FRESH = """
+import sys
+if "quorepo.rpc.node.edge_main" in sys.orig_argv:
+    from quorepo.rpc.edge.reads import confirmations
+    confirmations.FRESH_S *= 120
+"""
 
 
 class Writer:
@@ -72,7 +80,10 @@ def held_pushes(demo):
 def test_pushes_that_only_the_leader_logged_are_uncertain_and_can_be_repeated(tmp_path, clients):
     make_key(key := tmp_path / "key")
     options = [f"--ssh-key={key}.pub", *(f"--set={setting}" for setting in SETTINGS)]
-    with Demo(tmp_path / "demo", *options) as demo:
+    (tmp_path / "sitecustomize.py").write_text(RIGHTS_STAY_FRESH)
+    demo = Demo(tmp_path / "demo", *options)
+    demo.environment["PYTHONPATH"] = str(tmp_path)
+    with demo:
         leader = demo.leader(STORAGE)
         followers = [name for name in demo.nodes if name != leader]
         writers = [Writer(demo, leader, one, way, key) for one in clients for way in one.ways]
