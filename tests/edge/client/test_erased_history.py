@@ -260,7 +260,7 @@ def test_a_repeated_erasure_finishes_the_work_and_then_takes_nothing_more(
         work.git("push", api.under_test.url(APP), change)
     assert not client.call(request).erasure.unreachable_objects
     said = run(f"repo prune {APP} --erase --yes --request-id {request_id}")
-    assert ("good: 0 unreachable" in said, "undone" in said) == (True, False)
+    assert ("permanently: 0 unreachable" in said, "undone" in said) == (True, False)
     with quorepo.Client(endpoint, token=add_user(api, "admin", "/").token) as other:
         assert not other.repositories.erase(APP, dry_run=True, request_id=request_id).refs
     assert client.commits.get(APP, leaked)
