@@ -153,17 +153,19 @@ class ForgeSessions:
         mirror.source.check(self.config)
         await self.authorizer.require_outbound(learner_may=True)
         settings = remote_settings(mirror.source, self.config, self.node.proxy_url)
+
+        def convert(failure: RequestFailed) -> Exception:
+            return error_of(report(settings, failure))
+
         if self._connections is None:
             if self._load_cas is None:
                 self._load_cas = ExternalCall("the CAs for imports", lambda: connections(settings))
             try:
                 self._connections = await self._load_cas.run()
             except RequestFailed as error:
-                raise error_of(report(settings, error)) from error
+                raise convert(error) from error
             self._connections.connection_pool_kw["maxsize"] = 2 * sum(_THREADS.values())
-        client = SourceClient(
-            self._connections, settings, convert=lambda f: error_of(report(settings, f))
-        )
+        client = SourceClient(self._connections, settings, convert=convert)
         result = "failed"
         with self.authorizer.pauses.with_backoff(mirror):
             try:
