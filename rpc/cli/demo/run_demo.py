@@ -28,7 +28,7 @@ from quorepo.rpc.node.pid_file import RunningNode, find_running
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.v1 import cluster_pb2
 
-READY_WAIT_S = 60.0  # a bound for loaded machines; a few seconds are normal
+READY_WAIT_S = 180.0  # a few seconds are normal, but a busy machine can need over a minute
 _STOP_WAIT_S = 40.0  # two processes of a node may take 15 s each
 _STATUS_WAIT_S = 15.0  # the node first waits for members that do not answer
 _POLL_INTERVAL_S = 0.1
