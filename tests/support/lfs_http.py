@@ -66,7 +66,8 @@ class Lfs:
         return connection
 
     def upload(self, content: bytes) -> None:
-        answer = self.follow(self.link("upload", content), content)
+        # A busy node may give a link without a token. git-lfs then sends its own credential.
+        answer = self.follow({"header": self.headers} | self.link("upload", content), content)
         assert answer.status == 200, answer.body
 
     def download(self, content: bytes) -> bytes:
