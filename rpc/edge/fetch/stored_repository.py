@@ -47,6 +47,7 @@ class StoredRepository(ServedRepository):
     def __init__(self, parts: FetchDependencies, path: str, client: ClientOptions) -> None:
         super().__init__(parts, path, client)
         self._warning = client.warning
+        self._warns_in_reply = client.may_be_old and not client.notify  # SSH warns by itself
         self._owes_read_index = False
         self._format_may_be_outdated = False
 
@@ -91,7 +92,8 @@ class StoredRepository(ServedRepository):
         command = await read_command(self._parts, self.view, version, incoming, may_share=may_share)
 
         await self._update_mirror(command)
-        if self._owes_read_index or _shows_refs(command.request):
+        may_owe_warning = self._warns_in_reply and self._parts.stale_reads.may_miss_outage
+        if self._owes_read_index or may_owe_warning or _shows_refs(command.request):
             await self._catch_up()
             command.bypass_reply_cache()
         return command
@@ -116,7 +118,7 @@ class StoredRepository(ServedRepository):
             raise Unavailable("the object format has just changed", next_step="try again")
         self.view = current
 
-        if self._client.may_be_old and not self._client.notify and not self._warning:
+        if self._warns_in_reply and not self._warning:
             self._warning = self._parts.stale_reads.warning()
 
     async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:

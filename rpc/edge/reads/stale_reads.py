@@ -130,6 +130,15 @@ class StaleReads:
         return f"warning: {why}: what you get may be {age_text(age_ms)} old\n"
 
     @property
+    def may_miss_outage(self) -> bool:
+        """Whether another process may already serve stale reads while this one gives no warning.
+
+        The requests of one clone can reach several fronts, and each notices an outage by itself.
+        """
+        silent_s = self._reads.states.confirmations.since_last_answer_s
+        return self._is_allowed and not self._is_old and silent_s >= _PATIENCE_S
+
+    @property
     def is_copying(self) -> bool:
         """Whether this node lags because it is still receiving packs, and not for lack of a
         majority.

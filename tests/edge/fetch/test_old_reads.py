@@ -12,6 +12,7 @@ from support.waiting import eventually
 
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.common.units import age_text
+from quorepo.storage.git.protocol.pktline import FLUSH, encode
 
 WARNING = "remote: warning: no majority of this cluster answers: what you get may be "
 
@@ -46,6 +47,18 @@ def test_a_clone_goes_on_and_says_how_old_it_may_be(server, lost, tmp_path, vers
         assert WARNING in told
         assert "seconds old" in told
     assert request(server, "GET", f"/{lost}/info/refs?service=git-upload-pack").headers["Age"]
+
+
+def test_a_fetch_warns_even_if_another_process_listed_the_refs(server, lost, work):
+    """An unready node closes each connection, so a clone's requests reach several fronts."""
+    server.edge.replica.reads.states.confirmations.fresh_until = 0.0  # it was idle for long
+    want = encode(f"want {work.head()}\n".encode())
+    body = encode(b"command=fetch\n") + b"0001" + want + encode(b"done\n") + FLUSH
+    headers = {"Git-Protocol": "version=2", "Content-Type": "application/x-git-upload-pack-request"}
+
+    answer = request(server, "POST", f"/{lost}/git-upload-pack", body, headers)
+    assert (answer.status, b"PACK" in answer.body) == (200, True)
+    assert WARNING.removeprefix("remote: ").encode() in answer.body
 
 
 @needs_openssh
