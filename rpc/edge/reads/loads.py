@@ -321,12 +321,13 @@ class Loads:
         self, request: core_pb2.LoadRequest, files: Iterable[Path], notify: Notify
     ) -> float:
         """Waits for the core's load. Returns until when the files may be opened."""
-        is_warm = _exist(files)
+        paths = list(files)
+        is_warm = _exist(paths)
         async with contextlib.nullcontext() if is_warm else self.cold_slot():
-            return await self._ask_core(request, notify, is_warm=is_warm)
+            return await self._ask_core(request, paths, notify, is_warm=is_warm)
 
     async def _ask_core(
-        self, request: core_pb2.LoadRequest, notify: Notify, *, is_warm: bool
+        self, request: core_pb2.LoadRequest, paths: list[Path], notify: Notify, *, is_warm: bool
     ) -> float:
         while True:
             asked = time.monotonic()
@@ -334,9 +335,13 @@ class Loads:
                 timeout_s = _WARM_TIMEOUT_S if is_warm else _CALL_TIMEOUT_S
                 response = await self._core.load(request, timeout_s)
             except Unavailable:
-                if is_warm:  # a core that starts waits before it evicts
+                if not is_warm:
+                    raise
+                if _exist(paths):  # a core that starts waits before it evicts
                     return self._granted(time.monotonic(), _UNLEASED_MS)
-                raise
+                is_warm = False  # the core has evicted them meanwhile, and is loading them again
+                continue
+
             if response.problem:
                 raise _failure(response)
             if response.lease_ms:

@@ -17,11 +17,12 @@ from support.lfs_pointers import WITHOUT_FILES, pointer
 from support.raw_http import request
 from support.waiting import eventually
 
+from quorepo.internal.v1.core_pb2 import LoadResponse
 from quorepo.rpc.edge.fetch import fetch_handler
 from quorepo.rpc.edge.reads.loads import Loads
 from quorepo.rpc.edge.request.request_context import counted_as
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import StorageFull
+from quorepo.storage.errors import StorageFull, Unavailable
 from quorepo.v1 import commit_pb2, ref_pb2, repository_pb2
 
 
@@ -114,6 +115,28 @@ async def test_a_flood_of_loads_does_not_queue_before_another_users_load(tmp_pat
         task.cancel()
     await asyncio.wait(tasks)
     assert asked == ["flood"] * 16 + ["other"]
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+async def test_after_a_slow_lease_a_reader_waits_only_for_evicted_files(tmp_path, is_evicted):
+    layout, timeouts_s = GroupLayout(tmp_path, 1), []
+    file = layout.lfs_path(bytes(32))
+    file.parent.mkdir(parents=True)
+    file.touch()
+
+    async def load(_request, timeout_s):
+        timeouts_s.append(timeout_s)
+        if len(timeouts_s) == 1:  # an eviction is running, and the lease waits for it
+            if is_evicted:
+                file.unlink()
+            raise Unavailable("deadline exceeded")
+        file.touch()
+        return LoadResponse(lease_ms=30_000)
+
+    loads = Loads(mock.Mock(load=load), tmp_path, expects_tier=True)
+    await loads.load_lfs(layout, "app", [bytes(32)])
+    assert file.exists()
+    assert timeouts_s == ([1, 10] if is_evicted else [1])
 
 
 async def test_a_late_look_for_the_tier_does_not_undo_an_eviction_s_news(tmp_path):
