@@ -9,8 +9,6 @@ from quorepo.rpc.edge.grpc.services.operations.operation_steps import OperationS
 from quorepo.rpc.edge.grpc.services.refs.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.services.refs.ref_service import RefWriteParts
 from quorepo.rpc.edge.grpc.services.refs.ref_updates import RefUpdates
-from quorepo.rpc.edge.grpc.services.repositories.folder_moves import FolderMoves
-from quorepo.rpc.edge.grpc.services.repositories.folder_review import FolderReviews
 from quorepo.rpc.edge.grpc.services.repositories.repository_creation import CreationCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_deletion import DeletionCalls
 from quorepo.rpc.edge.grpc.services.repositories.repository_erasure import RepositoryErasures
@@ -18,6 +16,8 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_maintenance import M
 from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.services.repositories.repository_updates import UpdateCalls
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
+from quorepo.rpc.edge.paths.folder_moves import FolderMoves
+from quorepo.rpc.edge.paths.folder_review import FolderReviews
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts

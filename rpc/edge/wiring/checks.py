@@ -9,9 +9,9 @@ from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.config_watch import FsckRules
-from quorepo.rpc.edge.grpc.services.common.integrations import Integrations
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
-from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
+from quorepo.rpc.edge.integrations import Integrations
+from quorepo.rpc.edge.paths.path_warnings import PathWarnings
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.external import ExternalParts

@@ -21,7 +21,7 @@ from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove, SetIssuer, 
 from quorepo.rpc.cli.repo.command import rename
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.edge.callbacks.records import callbacks_on
-from quorepo.rpc.edge.grpc.services.repositories import folder_moves
+from quorepo.rpc.edge.paths import folder_moves
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.webhooks import dispatch, outbox
 from quorepo.rpc.edge.webhooks.routing import Routing

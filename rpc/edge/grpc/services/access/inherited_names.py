@@ -8,7 +8,7 @@ from quorepo.cluster.state.lookups.access_changes import possible_removals
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.locks import lock_counts
 from quorepo.rpc.edge.access.rule_fields import named_users
-from quorepo.rpc.edge.grpc.services.common.integrations import Integrations
+from quorepo.rpc.edge.integrations import Integrations
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import Rejected, Unavailable

@@ -18,7 +18,7 @@ from quorepo.rpc.edge.access.access_list import AccessList, overlap
 from quorepo.rpc.edge.access.grants import administers, is_public, may, role_on
 from quorepo.rpc.edge.access.remaining_grants import reaching
 from quorepo.rpc.edge.grpc.calls.interceptor import caller
-from quorepo.rpc.edge.grpc.services.common.integrations import Integrations
+from quorepo.rpc.edge.integrations import Integrations
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import ANYONE, EVERYTHING, Resource

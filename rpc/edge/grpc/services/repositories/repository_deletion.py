@@ -28,8 +28,8 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     timestamp,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
-from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
 from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.paths.path_warnings import PathWarnings
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins, Step

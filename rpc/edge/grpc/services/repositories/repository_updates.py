@@ -22,9 +22,9 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_of,
 )
 from quorepo.rpc.edge.grpc.services.common.views import Views
-from quorepo.rpc.edge.grpc.services.repositories.folder_moves import FolderMoves
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
-from quorepo.rpc.edge.grpc.services.repositories.path_warnings import PathWarnings
+from quorepo.rpc.edge.paths.folder_moves import FolderMoves
+from quorepo.rpc.edge.paths.path_warnings import PathWarnings
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

@@ -13,9 +13,9 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE
 from quorepo.rpc.edge.access.grants import administers
-from quorepo.rpc.edge.grpc.calls.interceptor import caller
-from quorepo.rpc.edge.grpc.services.common.integrations import Found, Integrations
+from quorepo.rpc.edge.integrations import Found, Integrations
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.names import last_argument
@@ -107,7 +107,7 @@ class PathWarnings:
         return [
             f"rule {row.name!r} on {row.scope!r} no longer applies to {new.path!r}"
             for row in self.directory.rows(access.policies_on, RULE, left)
-            if administers(self.directory, caller(), Resource(row.scope))
+            if administers(self.directory, required_request().identity, Resource(row.scope))
         ]
 
     def _moved(self, old: Resource, new: Resource) -> list[str]:
@@ -128,7 +128,7 @@ class PathWarnings:
     def _bindings(self, resource: Resource, paths: list[str]) -> dict[str, set[str]]:
         """Returns the paths of each binding that names one of `paths`, for an admin."""
         rows = self.directory.rows(access.bindings_containing, tuple(paths))
-        if not (rows and administers(self.directory, caller(), resource)):
+        if not (rows and administers(self.directory, required_request().identity, resource)):
             return {}
         found = {row.name: set(Binding.FromString(row.record).repositories) for row in rows}
         return {name: named for name, named in found.items() if not named.isdisjoint(paths)}

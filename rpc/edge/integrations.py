@@ -21,8 +21,8 @@ from quorepo.rpc.edge.access.mirror_records import decoded
 from quorepo.rpc.edge.access.owners import Kind, Owners, owner_name
 from quorepo.rpc.edge.access.rule_fields import named_users
 from quorepo.rpc.edge.callbacks.records import Callback
-from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.storage.errors import PermissionDenied
@@ -138,7 +138,11 @@ class Integrations:
         the caller administers them.
         """
         found = self._directory.rows(_all_on, tuple(scopes))
-        return [one for one in found if administers(self._directory, caller(), one.resource)]
+        return [
+            one
+            for one in found
+            if administers(self._directory, required_request().identity, one.resource)
+        ]
 
     async def running_for(self, subject: str) -> list[Found]:
         """Returns the integrations that currently work and whose owner is this user, or a member of
@@ -186,7 +190,11 @@ class Integrations:
 
     async def _find(self, read: Callable[[Connection], list[Found]]) -> list[Found]:
         found = await self._directory.many_rows(read)
-        return [one for one in found if administers(self._directory, caller(), one.resource)]
+        return [
+            one
+            for one in found
+            if administers(self._directory, required_request().identity, one.resource)
+        ]
 
     def _problem(self, found: Found, banned: Resource | None = None) -> str:
         if not found.owner:

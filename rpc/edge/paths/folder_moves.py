@@ -36,9 +36,8 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import Overtaken
-from quorepo.rpc.edge.grpc.calls.interceptor import caller
-from quorepo.rpc.edge.grpc.services.repositories.folder_review import FolderReviews, mirrored
-from quorepo.rpc.edge.grpc.services.repositories.folder_settings import (
+from quorepo.rpc.edge.paths.folder_review import FolderReviews, mirrored
+from quorepo.rpc.edge.paths.folder_settings import (
     FolderPaths,
     Setting,
     bindings_into,
@@ -48,6 +47,7 @@ from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Step
+from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.rights import Resource, normalize_scope
 from quorepo.rpc.edge.webhooks.pages import Pages
 from quorepo.rpc.edge.writes.quotas import Quotas
@@ -122,7 +122,9 @@ class FolderMoves:
         if folder.path == "/":
             return True
 
-        repository = self.guard.as_seen(caller(), await self.guard.named(folder.path[:-1]))
+        repository = self.guard.as_seen(
+            required_request().identity, await self.guard.named(folder.path[:-1])
+        )
         if not repository.repository_id:
             return True
         moves = await self.directory.many_rows(unfinished_moves)
@@ -133,7 +135,9 @@ class FolderMoves:
         """Returns whether the caller administers a folder, and that folder contains a
         repository.
         """
-        return self.guard.administers(caller(), folder) and bool(await self._page(folder.path))
+        return self.guard.administers(required_request().identity, folder) and bool(
+            await self._page(folder.path)
+        )
 
     async def move(
         self, request: RenameRepositoryRequest, origin: Origin
@@ -144,7 +148,9 @@ class FolderMoves:
         An error says whether the move has begun.
         """
         folders = _checked_folders(request)
-        await self.guard.administered(caller(), folders.target, with_storage=True)
+        await self.guard.administered(
+            required_request().identity, folders.target, with_storage=True
+        )
         await self.directory.require_level(FOLDER_MOVE_LEVEL, "a folder cannot be moved yet")
         move = FolderMove(source=folders.source, target=folders.target)
         run = _Run(request, origin, folders, move)
@@ -184,7 +190,7 @@ class FolderMoves:
 
     async def _counted_settings(self, run: _Run) -> list[str]:
         counts = collections.Counter(one.kind for one in run.old)
-        if self.guard.may(caller(), "admin"):
+        if self.guard.may(required_request().identity, "admin"):
             counts[BINDING] = len(await self.directory.many_rows(bindings_into, run.folders.source))
         return [f"{n} {kind}{'s' * (n > 1)}" for kind, n in sorted(counts.items()) if n]
 
@@ -213,7 +219,9 @@ class FolderMoves:
     async def _read(self, run: _Run) -> None:
         """Reads the move's stage and both folders' settings, and checks the caller's rights."""
         folders, read = run.folders, self.directory.many_rows
-        await self.guard.administered(caller(), folders.target, with_storage=True)
+        await self.guard.administered(
+            required_request().identity, folders.target, with_storage=True
+        )
         run.read_index = (await self.reads.states.applied())[GROUP_DIRECTORY]
 
         # The settings must be those of one stage, although a concurrent request may advance it.
@@ -228,7 +236,7 @@ class FolderMoves:
 
         # Clearing may have taken the grant by which the caller was an admin of the source.
         if not (run.move.stage == FolderMove.STAGE_CLEARING or (run.has_begun and not own)):
-            await self.guard.administered(caller(), folders.source)
+            await self.guard.administered(required_request().identity, folders.source)
         run.has_begun |= bool(own)
         if moves and not own:
             raise self._other_move(moves[0])
@@ -239,7 +247,7 @@ class FolderMoves:
 
     def _other_move(self, move: FolderMove) -> Rejected:
         named = (Resource(move.source), Resource(move.target))
-        if not all(self.guard.administers(caller(), folder) for folder in named):
+        if not all(self.guard.administers(required_request().identity, folder) for folder in named):
             message = "an unfinished move of another folder overlaps this one"
             return Rejected(message, unchanged=True, next_step="ask an admin of '/' to finish it")
         return Rejected(
@@ -254,7 +262,7 @@ class FolderMoves:
         if not run.has_begun:
             await self._check_unused(run)
         self.repository_rules.check_folder_move(folders.source, folders.left)
-        review = await self.reviews.review(caller(), folders, run.old)
+        review = await self.reviews.review(required_request().identity, folders, run.old)
         run.warnings = [*review.weaker, *review.losses, *review.notes]
 
         # A deletion during the move must not stop it. Clearing reports that one.
@@ -341,7 +349,9 @@ class FolderMoves:
             self.reads.check_new_path(run.folders.target[:-1])
             await self._enter(run, FolderMove.STAGE_COPYING)
 
-        widest = widest_administered(self.directory, caller(), Resource(run.folders.target))
+        widest = widest_administered(
+            self.directory, required_request().identity, Resource(run.folders.target)
+        )
         await self._change(
             run, run.folders.missing(run.old, run.new, widest.path if widest else "/")
         )
@@ -366,7 +376,9 @@ class FolderMoves:
         """Checks the caller's rights, and the settings if those of any folder have changed."""
         index, changes = self.directory.changes_after(run.read_index)
         folders = (Resource(run.folders.source), Resource(run.folders.target))
-        is_admin = all(self.guard.administers(caller(), folder) for folder in folders)
+        is_admin = all(
+            self.guard.administers(required_request().identity, folder) for folder in folders
+        )
         if is_admin and changes is not None and not any(c.scope.endswith("/") for c in changes):
             run.read_index = index
             return
@@ -438,7 +450,7 @@ class FolderMoves:
         await self.access_changes.nodes_behind(log_index)
 
     async def _rebind(self, run: _Run, *, keeps_old: bool) -> None:
-        if self.guard.may(caller(), "admin"):  # nobody else may change a binding
+        if self.guard.may(required_request().identity, "admin"):  # nobody else may change a binding
             bindings = await self.directory.many_rows(bindings_into, run.folders.source)
             await self._change(run, run.folders.updated_bindings(bindings, keeps_old=keeps_old))
 
