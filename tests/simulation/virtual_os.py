@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import os
 import random
+import stat
 import types
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -26,6 +27,7 @@ from quorepo.storage.disk import (
     layout,
     links,
     placing,
+    presence,
     syncing,
     unsynced_packs,
 )
@@ -34,6 +36,7 @@ from simulation.disk import Inode, OpenFile, VirtualDisk, VirtualPath
 _MOUNTS = "/simulated/"
 # `fsync_paths` opens these like files, and the virtual disk has no entries for folders.
 _PACK_FOLDERS = ("pack", "quarantine")
+_REAL_HAS_MODE = presence._has_mode
 
 
 class VirtualOs:
@@ -60,6 +63,12 @@ class VirtualOs:
 
     def _isdir(self, path: Any) -> bool:
         return isinstance(self._mounted(path), VirtualPath) or os.path.isdir(path)
+
+    def has_mode(self, path: Any, accepts: Callable[[int], bool], on_error: bool | None) -> bool:
+        """In place of `presence._has_mode`. Any virtual name passes for a folder."""
+        if not isinstance(path := self._mounted(path), VirtualPath):
+            return _REAL_HAS_MODE(path, accepts, on_error)
+        return accepts is stat.S_ISDIR or path.exists()
 
     def walk(self, folder: Any) -> Any:
         """A virtual folder never looks empty, because it cannot be moved."""
@@ -257,6 +266,7 @@ def install(seed: int) -> None:
     for module in files:
         vars(module)["open"] = _os.file
         vars(module)["uuid"] = _secrets
+    vars(presence).update(os=_os, _has_mode=_os.has_mode)
     vars(placing)["sync_file_system"] = _sync_file_system
     vars(loading).update(uuid=_secrets, shutil=_os)
     vars(syncing)["_threads"] = _AtOnce()

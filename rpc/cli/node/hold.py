@@ -12,6 +12,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_INTERRUPTED, Failure
 from quorepo.rpc.cli.common.output import note, warn
 from quorepo.rpc.common import kubernetes
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import Unavailable
 
 _POLL_INTERVAL_S = 1.0
@@ -48,9 +49,9 @@ def hold(file: Path, keep_claim: str | None) -> None:
         except Unavailable as error:  # a node must be able to restart without the API server
             warn(f"Argo CD may delete the claim {keep_claim}: {error.message}")
 
-    if _exists(file):
+    if _is_held(file):
         note(f"this node is held: it starts when {file} is gone")
-    while _exists(file):
+    while _is_held(file):
         time.sleep(_POLL_INTERVAL_S)
 
 
@@ -73,11 +74,8 @@ def _keep(name: str) -> None:
     raise Unavailable("it kept changing")
 
 
-def _exists(file: Path) -> bool:
+def _is_held(file: Path) -> bool:
     try:
-        file.stat()
-    except FileNotFoundError:
-        return False
+        return exists(file)
     except OSError as error:
         raise Failure(f"cannot tell whether this node is held: {error}") from error
-    return True
