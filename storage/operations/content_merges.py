@@ -27,7 +27,7 @@ class ContentMerger:
 
     @functools.cached_property
     def _git(self) -> Any:
-        import pygit2
+        from quorepo.storage.libgit2 import pygit2
 
         _ignore_git_configuration()
         self._folder.parent.mkdir(mode=0o700, exist_ok=True)
@@ -47,11 +47,12 @@ class ContentMerger:
         `with_markers` writes conflicts into the file, as git does when it merges merge bases; then
         only binary files conflict. `is_union` keeps the lines of both sides in place of a conflict.
         """
-        from pygit2.enums import MergeFavor, MergeFlag
+        from quorepo.storage.libgit2 import pygit2
 
-        flags = MergeFlag.VIRTUAL_BASE if with_markers else MergeFlag(0)
+        enums = pygit2.enums
+        flags = enums.MergeFlag.VIRTUAL_BASE if with_markers else enums.MergeFlag(0)
         trees = [self._tree(content) for content in (ancestor, ours, theirs)]
-        favor = MergeFavor.UNION if is_union else MergeFavor.NORMAL
+        favor = enums.MergeFavor.UNION if is_union else enums.MergeFavor.NORMAL
         index = self._git.merge_trees(*trees, favor=favor, flags=flags)
         if index.conflicts is not None:
             return None
@@ -59,13 +60,13 @@ class ContentMerger:
         return merged
 
     def _tree(self, content: bytes | None) -> Any:
-        from pygit2.enums import ObjectType
+        from quorepo.storage.libgit2 import pygit2
 
         write = self._git.odb.write
         entries = {}
         if content is not None:
-            entries[b"file"] = (_FILE, write(ObjectType.BLOB, content).raw)
-        return write(ObjectType.TREE, encode_tree(entries))
+            entries[b"file"] = (_FILE, write(pygit2.enums.ObjectType.BLOB, content).raw)
+        return write(pygit2.enums.ObjectType.TREE, encode_tree(entries))
 
 
 def _ignore_git_configuration() -> None:
@@ -73,15 +74,10 @@ def _ignore_git_configuration() -> None:
 
     Their settings would make a merge depend on the node, and their mistakes would make it fail.
     """
-    import pygit2
-    from pygit2.enums import ConfigLevel
+    from quorepo.storage.libgit2 import pygit2
 
-    for level in (
-        ConfigLevel.PROGRAMDATA,
-        ConfigLevel.SYSTEM,
-        ConfigLevel.XDG,
-        ConfigLevel.GLOBAL,
-    ):
+    levels = pygit2.enums.ConfigLevel
+    for level in (levels.PROGRAMDATA, levels.SYSTEM, levels.XDG, levels.GLOBAL):
         pygit2.settings.search_path[level] = ""
     pygit2.settings.template_path = ""
     # The folders are this node's own, whatever user it runs as; safe.directory can't say so.

@@ -161,13 +161,13 @@ class _Marks:
 
     def _compare_by_myers(self, span: Span, first: int = 0) -> None:
         """Marks a span's changed lines by Myers' diff. The side that is `first` breaks ties."""
-        from pygit2 import Patch  # slow to load, and seldom needed
-        from pygit2.enums import DiffOption
+        from quorepo.storage.libgit2 import pygit2  # slow to load, and seldom needed
 
         sides = first, 1 - first
         one, other = (b"".join(self._lines[n][span[2 * n] : span[2 * n + 1]]) for n in sides)
         self._keep(span)
-        patch = Patch.create_from(one, other, flag=DiffOption.FORCE_TEXT, context_lines=0)
+        as_text = pygit2.enums.DiffOption.FORCE_TEXT
+        patch = pygit2.Patch.create_from(one, other, flag=as_text, context_lines=0)
         for hunk in patch.hunks:
             ranges = (hunk.old_start, hunk.old_lines), (hunk.new_start, hunk.new_lines)
             for side, (line, count) in zip(sides, ranges, strict=True):

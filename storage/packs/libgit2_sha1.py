@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-import pygit2
+from quorepo.storage.libgit2 import pygit2
 
 
 class _HasEverything(pygit2.OdbBackend):

@@ -1,8 +1,11 @@
 """An installation can be repeated after a failure, and a missing library costs only its feature."""
 
+import datetime
 import os
+import re
 import runpy
 import shutil
+import ssl
 import subprocess
 import sys
 import zipfile
@@ -11,9 +14,11 @@ import zlib
 import pytest
 from support.suites import ROOT
 
+from quorepo.cluster.peer.certificates import make_authority
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
-from quorepo.rpc.cli.doctor.library_checks import check_libraries
+from quorepo.rpc.cli.doctor import library_checks
 from quorepo.storage.markup.cmark_process import unsafe_html
+from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs import fast_zlib
 
 OLD_SQLITE = f"sqlite3.sqlite_version_info = (3, {SQLITE_VERSION_MIN[1] - 1}, 9)"
@@ -114,16 +119,95 @@ def test_a_second_attempt_repairs_what_the_first_left_and_names_what_is_missing(
     assert "will show Markdown as plain text" in done.stderr
 
 
-def test_without_its_parser_markdown_stays_text_and_doctor_says_so(tmp_path, monkeypatch):
+def test_without_its_parser_markdown_stays_text(tmp_path, monkeypatch):
     (tmp_path / "cmarkgfm.py").touch()
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setitem(sys.modules, "cmarkgfm.cmark", None)
     assert unsafe_html("*a*", 60, 100) is None
-    assert "show Markdown as plain text, because cmarkgfm" in next(check_libraries()).what
 
 
-def test_without_zlib_ng_the_standard_library_serves_and_doctor_says_so(monkeypatch):
+def test_without_zlib_ng_the_standard_library_serves(monkeypatch):
     for module in ("zlib_ng", "zlib_ng.zlib_ng"):
         monkeypatch.setitem(sys.modules, module, None)
     assert runpy.run_path(fast_zlib.__file__)["zlib"] is zlib
-    assert any("more CPU, because zlib-ng" in one.what for one in check_libraries())
+
+
+def doctor_with(modules, folder, monkeypatch):
+    """Returns the findings about libraries, where workers get these stand-ins for them."""
+    for name, code in modules.items():
+        (folder / f"{name}.py").write_text(code)
+    monkeypatch.setenv("PYTHONPATH", str(folder))
+    return list(library_checks.check_libraries())
+
+
+def test_doctor_says_what_each_absent_optional_library_costs(tmp_path, monkeypatch):
+    absent = dict.fromkeys(("cmarkgfm", "zlib_ng", "sha1dc"), "raise ImportError")
+    found = doctor_with(absent, tmp_path, monkeypatch)
+    assert {one.severity for one in found} == {"info"}
+
+    said = " ".join(one.what for one in found)
+    assert "show Markdown as plain text, because cmarkgfm" in said
+    assert "more CPU, because zlib-ng" in said
+    assert "more CPU, because sha1dc" in said
+
+
+def test_doctor_reports_each_library_that_fails_in_a_worker(tmp_path, monkeypatch):
+    monkeypatch.setenv("ONLY_FOR_DOCTOR", "1")
+    broken = {
+        "nh3": "import os; os.kill(os.getpid(), 9)",
+        "pygit2": "import os; os.environ['ONLY_FOR_DOCTOR']",
+        "yaml": "raise ImportError('no libyaml')",
+        "re2": "raise OSError('optional, but workers catch only ImportError')",
+    }
+    found = doctor_with(broken, tmp_path, monkeypatch)
+    assert [one.what.partition("cannot load ")[2] for one in found if one.severity == "error"] == [
+        "nh3 (its import ended Python with status -9)",
+        "pygit2 (KeyError: 'ONLY_FOR_DOCTOR')",
+        "PyYAML (ImportError: no libyaml)",
+        "google-re2 (OSError: optional, but workers catch only ImportError)",
+    ]
+
+
+def test_doctor_loads_every_library_that_the_workers_code_imports():
+    source = "\n".join(path.read_text() for path in (ROOT / "storage").rglob("*.py"))
+    statements = re.findall(r"(?m)^ *(?:import (\w+)|from (\w+)\S* import )", source)
+    imported = {"".join(names) for names in statements}
+    imported |= set(re.findall(r'import_module\("(\w+)', source))
+
+    loaded = {module.partition(".")[0] for module in library_checks._PACKAGES}
+    loaded.add("pygit2")  # through storage/libgit2.py
+    assert imported - sys.stdlib_module_names - {"_typeshed"} == loaded
+
+
+USE_LIBGIT2 = """
+import os, ssl, sys
+
+def settings():
+    return ssl.get_default_verify_paths(), dict(os.environ)
+
+# As on a minimal image, where the folder of CAs is missing too.
+os.environ["SSL_CERT_DIR"] = os.environ["SSL_CERT_FILE"] + ".d"
+before, meanwhile = settings(), []
+sys.addaudithook(lambda event, _: event == "import" and meanwhile.append(settings()))
+
+from quorepo.storage.packs.libgit2_sha1 import object_id
+
+assert meanwhile and all(one == before for one in [*meanwhile, settings()])
+print(object_id(3, b"").hex())
+"""
+
+
+@pytest.mark.parametrize("kind", ["missing", "empty", "DER"])
+def test_libgit2_works_with_unusable_cas_and_other_code_still_sees_them(tmp_path, kind):
+    cas = tmp_path / "cas"
+    if kind == "empty":
+        cas.touch()
+    elif kind == "DER":
+        authority = make_authority(datetime.datetime.now(datetime.UTC))
+        cas.write_bytes(ssl.PEM_cert_to_DER_cert(authority.certificate_pem.decode()))
+
+    done = subprocess.run(
+        [sys.executable, "-c", USE_LIBGIT2],
+        env=os.environ | {"SSL_CERT_FILE": str(cas)},
+        capture_output=True, text=True,
+    )  # fmt: skip
+    assert done.stdout == ObjectFormat.SHA1.object_id(b"blob", b"").hex() + "\n", done.stderr

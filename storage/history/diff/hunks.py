@@ -10,17 +10,16 @@ import re
 import threading
 from typing import Any
 
-import pygit2
-from pygit2.enums import DiffOption, Option
-
 from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length
 from quorepo.storage.history.history_source import Hunk
+from quorepo.storage.libgit2 import pygit2
 
 _TRIMMED_BLOCK = 1024
 _TRIMMED_BYTES_MIN = 16 * 1024  # of a patch's old text; libgit2 is faster with all of a shorter one
 _LOOKBEHIND_MAX = 50  # lines
 _COMPARED_BYTES_MAX = 4096
-_FLAGS = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
+_Flag = pygit2.enums.DiffOption
+_FLAGS = _Flag.INDENT_HEURISTIC | _Flag.FORCE_TEXT  # the former is git's default
 _OLD, _NEW = (pygit2.Oid(raw=bytes(19) + number) for number in (b"\1", b"\2"))
 _BLOB = 3
 _LOOKAHEAD_MAX = 22  # lines; xdiff's indent heuristic looks past 20 blank ones
@@ -60,7 +59,7 @@ def patch(
         lines = old.count(b"\n", 0, start)
         cut = _needless_tail(old, new, context_lines + _LOOKAHEAD_MAX)
         old, new = old[start : len(old) - cut], new[start : len(new) - cut]
-    flags = _FLAGS | DiffOption.IGNORE_WHITESPACE if ignores_space else _FLAGS
+    flags = _FLAGS | _Flag.IGNORE_WHITESPACE if ignores_space else _FLAGS
     found = _compared(old, new, context_lines, flags)
     text = found.data
     if lines:
@@ -84,7 +83,7 @@ def _needless_tail(old: bytes, new: bytes, lines_kept: int) -> int:
     return len(old) - kept.end() if kept else 0
 
 
-def _compared(old: bytes, new: bytes, context_lines: int, flags: DiffOption = _FLAGS) -> Any:
+def _compared(old: bytes, new: bytes, context_lines: int, flags: _Flag = _FLAGS) -> Any:
     """Returns libgit2's patch between two texts. The ids in its header mean nothing."""
     texts = getattr(_of_thread, "texts", None)
     if texts is None:
@@ -104,7 +103,7 @@ class _Texts(pygit2.OdbBackend):
     def __init__(self) -> None:
         super().__init__()
         self._texts: dict[pygit2.Oid, bytes] = {}
-        pygit2.option(Option.ENABLE_STRICT_HASH_VERIFICATION, False)
+        pygit2.option(pygit2.enums.Option.ENABLE_STRICT_HASH_VERIFICATION, False)
         objects = pygit2.Odb()
         objects.add_backend(self, 1)
         self._repository: Any = pygit2.Repository()
@@ -114,7 +113,7 @@ class _Texts(pygit2.OdbBackend):
         """Gives libgit2 the type and content of a blob."""
         return _BLOB, self._texts[oid]
 
-    def compared(self, old: bytes, new: bytes, context_lines: int, flags: DiffOption) -> Any:
+    def compared(self, old: bytes, new: bytes, context_lines: int, flags: _Flag) -> Any:
         """Diffs two texts with libgit2, and returns its patch."""
         self._texts = {_OLD: old, _NEW: new}
         one, other = self._repository[_OLD], self._repository[_NEW]

@@ -29,7 +29,7 @@ from quorepo.cluster.state.rows import NodeRow
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
 from quorepo.rpc.cli.doctor import disk_checks as disk
-from quorepo.rpc.cli.doctor import load_checks
+from quorepo.rpc.cli.doctor import load_checks, run_checks
 from quorepo.rpc.cli.doctor import network_checks as network
 from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
@@ -42,6 +42,15 @@ from quorepo.v1 import cluster_pb2
 def demo(tmp_path: Path) -> DemoLayout:
     """Three nodes that were never started, with all their files."""
     return prepare(tmp_path / "demo", 3, free_base_port(3))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _libraries_loaded_once():
+    """Each check of the libraries costs a second."""
+    found = list(run_checks.check_libraries())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(run_checks, "check_libraries", lambda: found)
+        yield
 
 
 Findings = dict[int, list[dict[str, Any]]]

@@ -8,7 +8,6 @@ import pygit2
 import pytest
 from support.repositories.packing import PackStore, PackWriter
 
-from quorepo.rpc.cli.doctor.library_checks import check_libraries
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
@@ -64,8 +63,6 @@ def test_ordinary_objects_keep_their_ids(library, object_format):
         for content in (b"", b"text\0", bytes(100_000)):
             expected = object_format.object_id(name, content)
             assert detecting_hasher(object_format)(number, content) == expected
-    is_missing = any("because sha1dc" in one.what for one in check_libraries())
-    assert is_missing == (library == "libgit2")
 
 
 @pytest.mark.usefixtures("detects")
