@@ -40,7 +40,11 @@ _WORD = re.compile(rb"=\?([^?]*+)\?([bBqQ])\?([^?]*+)\?=(?:[ \t]++(?==\?))?")
 _SUBJECT_PREFIX = re.compile(rb"(?:[Rr][Ee]:(?=.)|[ \t:]|\[[^\]]*+\])*+")
 _QUOTED = re.compile(rb'"((?:[^"\\]|\\.)*+)"|(\((?:[^()\\]|\\.)*+\))')
 _ADDRESS = re.compile(rb"<?([^ <@]*@[^ >]*)[ >]?")
-_ZONE = re.compile(rb"\d ?([+-](?:0\d|1[0-4]):?[0-5]\d|GMT|UTC?|Z|[ECMP][SD]T)(?: \(.*\))?$")
+# Only git's year stands between the time of day and the zone: `email` would drop all else.
+_DATE = re.compile(
+    rb"(?:[^:+]*\d:\d\d(?::\d\d(?:[.,]\d+)?)?|\D*\d\d?\D+\d\d?:\d\d(?::\d\d)? +\d{4})"
+    rb" ?(?:[+-](?:0\d|1[0-4]):?[0-5]\d|GMT|UTC?|Z|[ECMP][SD]T)(?: \(.*\))?"
+)
 _MAIL_START = re.compile(rb"(?:[\w-]+:.*\n|[ \t].*\n)*?(?:from|subject):", re.IGNORECASE)
 _MERCURIAL = re.compile(rb"^# HG changeset patch\n", re.MULTILINE)
 _MERCURIAL_HEAD = re.compile(rb"# User (.*)\n# Date (\d{1,11}) (-?\d{1,5})\n(?:# .*\n){0,99}")
@@ -293,14 +297,14 @@ def _date(text: bytes) -> bytes:
     Refuses one without a zone, which would depend on the node.
     """
     try:
-        if re.match(rb"\d{4}-", text):
+        if re.match(rb"\d{4}-\d\d-\d\d[T ]", text):
             time = datetime.datetime.fromisoformat(re.sub(" (?=[+-])", "", text.decode("ascii")))
         else:  # `email` would silently drop a zone that has a colon
             plain = re.sub(r"(?<=[+-]\d\d):", "", text.decode("ascii"))
             time = email.utils.parsedate_to_datetime(plain)
     except ValueError, OverflowError:
         time = None
-    if time and _ZONE.search(text):
+    if time and _DATE.fullmatch(text):
         time = time if time.tzinfo else time.replace(tzinfo=datetime.UTC)  # of -0000
         if time.year >= 1970 and time.timestamp() >= 0:
             return b"%d %b" % (time.timestamp(), time.strftime("%z").encode())

@@ -71,8 +71,14 @@ _ZONE = re.compile(r"(.*:[0-9]{2}.*?)(?: |(?=Z$|[-+]))(?![AP]M\b)([A-Z]+|[-+][0-
 _TIME_OR_OFFSET = re.compile(
     r"(?:[-0-9]{10}[-+]|[0-9]{8}\+)[0-9]{2}(?::?[0-9]{2})?|[-0-9]{8,10}.[0-9]{2}-[0-9]{2}"
 )
-# Mail ends with a comment. Go names the zone after its offset, and adds a monotonic clock.
-_COMMENT = re.compile(r" \([^()]*\)$|(?<= [-+][0-9]{4}) (?:[A-Z]+|[-+][0-9]+)(?: M=[-+][0-9.]+)?$")
+_NO_SEPARATOR = re.compile(r"(?:[0-9]{4}-[0-9]{2}-[0-9]{2}|[0-9]{8})[0-9A-SU-Z]")
+# Mail may have a comment after its offset.
+_MAIL = re.compile(r"(.*:[0-9]{2}(?:[.,][0-9]+)? ?[-+][0-9]{2}:?[0-9]{2}) \((?![AP]M\))[^()]*\)")
+# Go adds the zone's abbreviation or else the offset again, and a monotonic clock.
+_GO = re.compile(
+    r"(?P<time>.* (?P<offset>(?P<hours>[-+][0-9]{2})[0-9]{2})) "
+    r"(?P<name>[A-Z]{2,4}T|UTC|MSK|WIB|WITA|(?P=offset)|(?<=00 )(?P=hours))(?: M=[-+][0-9.]+)?"
+)
 
 
 class PointInTime(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
@@ -169,7 +175,7 @@ def parse_date(text: str, today: date) -> datetime:
         AmbiguousTime: the text has several meanings, or contradicts itself.
         ValueError, OverflowError: it is no time.
     """
-    text = _COMMENT.sub("", " ".join(text.upper().split()))
+    text = _with_one_zone(" ".join(text.upper().split()))
     if epoch := _EPOCH.fullmatch(text):
         seconds = epoch["any"] or f"{epoch['s']}.{(epoch['rest'] or '').lstrip('.')}"
         return datetime.fromtimestamp(float(seconds), UTC)
@@ -179,6 +185,9 @@ def parse_date(text: str, today: date) -> datetime:
             "may end with a time of day or an offset; write it as 2030-01-31T14:05, "
             "or 2030-01-31T14:05+02:00"
         )
+
+    if _NO_SEPARATOR.match(text):
+        raise ValueError("a digit or a letter other than T follows the date")
 
     zone = ""
     if found := _ZONE.fullmatch(text):
@@ -194,6 +203,23 @@ def parse_date(text: str, today: date) -> datetime:
     elif zone:
         raise ValueError("the text has two zones")
     return written.astimezone(UTC)
+
+
+def _with_one_zone(text: str) -> str:
+    """Removes the zone's name after an offset, or else the parentheses around a zone.
+
+    Raises AmbiguousTime if a name without parentheses contradicts the offset.
+    """
+    if mail := _MAIL.fullmatch(text):
+        return mail[1]
+
+    if go := _GO.fullmatch(text):
+        named = _ZONES.get(go["name"])
+        if named and named != datetime.strptime(go["offset"], "%z").tzinfo:
+            raise AmbiguousTime(f"has two zones; write {go['offset']} or {go['name']}")
+        return go["time"]
+
+    return re.sub(r" \(([A-Z]+|[-+][0-9:]+)\)$", r" \1", text)
 
 
 def _parse_words(words: list[str], today: date) -> datetime:

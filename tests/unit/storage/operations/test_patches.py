@@ -149,6 +149,7 @@ MAILS = {
             "Date: 2030-01-31T14:00:00+01:00",
             "Date: 31 Jan 2030 14:00:00 +01:00",
             "Date: Thu, 31 Jan 2030 14:00:00 EST",
+            "Date: Thu, 31 Jan 2030 14:00:00 +0100 (CET)",
             "[PATCH] in the body",
         )
     },
@@ -159,6 +160,22 @@ MAILS = {
 def test_headers_are_read_as_git_reads_them(repository, name):
     ours = repository.ours(repository.base, MAILS[name], mails=True)
     assert ours["commit"] == repository.am(repository.base, MAILS[name])
+
+
+@pytest.mark.parametrize(
+    "date",
+    [
+        b"Thu Jan 31 14:00:00 CET 2030 +0100",
+        b"Thu, 31 Jan 2030 14:00:00 +02:00 +0100",
+        b"Thu, 31 Jan 2030 14:00:00 2031 +0100",
+        b"Thu, 31 Jan 2030 14:00:00 (UTC)",
+        b"2030-01-31 +01:00",
+    ],
+)
+def test_a_date_is_refused_if_a_part_of_it_would_be_dropped(repository, date):
+    mail = b"From: A <a@b>\nDate: %b\nSubject: s\n\n" % date + BODY
+    with pytest.raises(Rejected, match="`Date:` is"):
+        repository.ours(repository.base, mail, mails=True)
 
 
 @pytest.mark.parametrize("line", [2, 3, 5, 6, 9, 99])
