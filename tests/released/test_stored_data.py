@@ -185,3 +185,31 @@ def test_a_purge_that_the_kill_interrupted_is_finished(site):
             return refs + unfinished_purges(state)
 
     eventually(lambda: not any(map(rows_left, site.nodes.values())), what="the purge's end")
+
+
+@since(17)
+def test_the_audit_still_finds_changes_by_their_token(site):
+    creator = site.manifest["creator"]
+    assert len(creator["changes"]) > 1
+    with site.client("n3") as client:
+        assert stored.changes_with(client, creator["token_id"]) == creator["changes"]
+
+
+@since(17)
+def test_a_creator_loses_her_grant_with_her_place_in_the_folder(site):
+    with quorepo.Client(site.nodes["n1"].grpc, token=site.manifest["creator"]["token"]) as carol:
+        assert carol.repositories.exists(stored.OWN)
+        site.cli("access", "revoke", "carol", "made/")
+        assert not carol.repositories.exists(stored.OWN)
+
+
+@since(17)
+def test_an_unfinished_folder_move_can_be_finished_and_all_former_paths_serve(site):
+    site.cli("access", "callback", "remove", f"{stored.MOVING}b")
+    site.cli("repo", "rename", stored.MOVING, stored.MOVED)
+
+    for name, stored_at in ("a", stored.MOVED), ("b", stored.MOVING):
+        for folder in "first/", stored.MOVING, stored.MOVED:
+            assert refs_of(site.url("n3", folder + name)) == site.manifest["refs"][stored_at + name]
+    with quorepo.Client(site.nodes["n3"].grpc, token=site.manifest["user_token"]) as ada:
+        assert ada.repositories.get(f"{stored.MOVED}b").path == f"{stored.MOVED}b"

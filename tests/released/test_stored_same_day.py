@@ -2,6 +2,7 @@
 
 import pytest
 from support.git import refs_of
+from support.pages import Browser
 
 from released import stored
 from released.comparison import changed
@@ -11,7 +12,13 @@ from released.raw_calls import call
 pytestmark = pytest.mark.system
 
 
-def test_retries_get_their_results_and_a_join_token_stays_open(writer, tmp_path):
+def is_signed_in(site, session):
+    browser = Browser(site.nodes["n2"].http.removeprefix("http://"))
+    browser.cookies.update(site.manifest[session])
+    return "Sign out" in browser.get("/").text
+
+
+def test_retries_get_their_results_and_join_tokens_and_sessions_stay_as_they_were(writer, tmp_path):
     site = FixtureDemo(tmp_path, writer.version, same_day=True)
     del site.nodes["n3"]  # a majority is enough
     with site:
@@ -22,3 +29,7 @@ def test_retries_get_their_results_and_a_join_token_stays_open(writer, tmp_path)
         [tokens] = call(site.nodes["n1"].grpc, site.token, "ClusterService/ListJoinTokens", {})
         assert len(site.manifest["join_tokens"]["tokens"]) == 1
         assert changed(site.manifest["join_tokens"], tokens) == []
+
+        if writer.level >= 17:
+            assert is_signed_in(site, "open_session")
+            assert not is_signed_in(site, "ended_session")
