@@ -25,7 +25,7 @@ STAND_INS = {
     "ServiceMonitor": "monitoring.coreos.com",
     "PrometheusRule": "monitoring.coreos.com",
 }
-RELEASED_CHARTS = {"0.6.0": "fc2a897d", "0.14.0": "d43f7c68"}
+RELEASED_CHARTS = {"0.6.0": "fc2a897d", "0.15.0": "d5ee11bd6"}
 RECORD = {"data": {"cluster-id": "c1"}, "immutable": True}
 
 
@@ -245,7 +245,7 @@ def test_an_installation_of_a_released_chart_upgrades(release, tmp_path, version
 def test_a_rendering_upgrades_the_last_release_and_protects_its_claims_by_default(
     release, tmp_path, values
 ):
-    for chart in (with_the_chart_of("0.14.0", release, tmp_path), release):
+    for chart in (with_the_chart_of("0.15.0", release, tmp_path), release):
         objects = chart.render(values, "--no-hooks")
         del objects["Secret", "git-quorepo-secrets"]  # each rendering makes a new one
         release.submit("apply", objects.values())  # refused if the claim template differs

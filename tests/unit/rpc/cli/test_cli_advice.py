@@ -73,7 +73,7 @@ def test_finish_upgrade_fails_if_the_level_did_not_rise_as_planned(run, monkeypa
 @pytest.mark.parametrize(
     ("levels", "words"),
     [
-        ((0, 0, -1), "refuses peers before 0.14.0: n3 (0.1)"),
+        ((0, 0, -1), "refuses peers before 0.15.0: n3 (0.1)"),
         ((-1, -1, -1), "ask an upgraded node with --endpoint"),
         ((1, 1, 0), "n3 run an older quorepo, so newer features are refused"),
     ],
