@@ -22,7 +22,6 @@ _ALL = ("refs/heads/*", "refs/tags/*")
 # Servers read `%2e`, `..;` and the like in their own ways, so only plain names go into a URL.
 _PLAIN_NAME = re.compile(r"\.*[\w~+-][\w.~+-]*", re.ASCII)
 _AZURE_SUFFIX = re.compile(r"(/_git/[^/]+)\.git$")
-ORPHAN_LEVEL = 17
 
 
 class FolderOptions(msgspec.Struct, frozen=True):
@@ -67,7 +66,7 @@ class MirrorRecord(msgspec.Struct, frozen=True):
     continues: str = ""  # the `lineage` of the record before, if running work may continue
     is_sealed: bool = False  # it holds what a forge showed only to some; see `is_sealed` below
     # Its folder refused stale reads when it created this mirror. That counts once the folder no
-    # longer follows it. Stored only if it is true, from `ORPHAN_LEVEL` on.
+    # longer follows it. Stored only if it is true.
     refuses_as_orphan: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __repr__(self) -> str:

@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 from typing import Any
 
-from quorepo.cluster.state.machine.schema.access import TOKEN_ID_LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
@@ -93,10 +92,8 @@ class AuditedRequest(RequestContext):
         """
         identity = self.identity
         # A change of the members has no level, must not get one, and is not in the history.
-        names_token = identity.token_id and command.actor == identity.user and command.level
-        if names_token and self._auditor.directory.level >= TOKEN_ID_LEVEL:
+        if identity.token_id and command.actor == identity.user and command.level:
             command.token_id = bytes.fromhex(identity.token_id)
-            command.level = max(command.level, TOKEN_ID_LEVEL)
         RequestContext.authorize_proposal(self, command, request_digest)
 
     def note_read(self) -> None:

@@ -24,7 +24,6 @@ from quorepo.cluster.state.lookups.folders import first_restorable_path, reposit
 from quorepo.cluster.state.lookups.listings import living
 from quorepo.cluster.state.lookups.usage import files_of
 from quorepo.cluster.state.machine.lookups.folder_moves import overlap, unfinished_moves
-from quorepo.cluster.state.machine.schema.access import FOLDER_MOVE_LEVEL
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import BINDING, FOLDER_MOVE, RULE
 from quorepo.cluster.state.rows import PathRow
@@ -151,7 +150,6 @@ class FolderMoves:
         await self.guard.administered(
             required_request().identity, folders.target, with_storage=True
         )
-        await self.directory.require_level(FOLDER_MOVE_LEVEL, "a folder cannot be moved yet")
         move = FolderMove(source=folders.source, target=folders.target)
         run = _Run(request, origin, folders, move)
 

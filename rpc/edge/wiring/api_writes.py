@@ -291,7 +291,6 @@ def operation_service(
         limits=config.limits,
     )
     merges = MergeCalls(
-        replica.directory,
         content.foreign,
         access.guard,
         operations,

@@ -163,7 +163,6 @@ def _import_service(
     health: HealthParts,
 ) -> ImportService:
     return ImportService(
-        directory=replica.directory,
         disk=replica.disk,
         folder_targets=policy.folder_targets,
         guard=access.guard,

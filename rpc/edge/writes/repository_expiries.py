@@ -15,7 +15,6 @@ from quorepo.cluster.state.machine.lookups.expiries import expiries_of
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.client import Core
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin
@@ -23,8 +22,6 @@ from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected
 from quorepo.storage.names import last_argument
-
-_KEEP_EXPIRY_LEVEL = 17  # of the option `keep_expiry`
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -35,7 +32,6 @@ class RepositoryExpiries:
     """
 
     core: Core
-    directory: Directory
     guard: Guard
     states: States
     repository_rules: RepositoryRules
@@ -68,28 +64,23 @@ class RepositoryExpiries:
 
     async def check_move(
         self, repository_id: str, path: str, new_path: str, *, is_deleted: bool = False
-    ) -> list[str]:
+    ) -> None:
         """Raises Rejected if a rename or an undeletion would move a repository that is due to
         expire into another folder, whose users would not expect that.
-
-        Returns a warning instead while no caller can ask to keep the expiry.
         """
         if Resource(path).scopes == Resource(new_path).scopes:
-            return []
+            return
         rows = await self.states.in_group(
             GROUP_STORAGE, lambda c: expiries_of(c, [repository_id], is_living=not is_deleted)
         )
         if not rows:
-            return []
+            return
         end_ms = rows[repository_id].end_ms
         if is_deleted and end_ms <= await self._now_ms():  # the undeletion drops it
-            return []
+            return
 
         deleted = f"be deleted at {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%d %H:%M} UTC"
         removal = "quorepo repo expire --in never"
-        if self.directory.level < _KEEP_EXPIRY_LEVEL:
-            return [f"{new_path!r} will {deleted}; see `{removal} {last_argument(new_path)}`"]
-
         option = "pass --keep-expiry (keep_expiry in the API)"
         next_step = f"{option}, or first run `{removal} {last_argument(path)}`"
         if is_deleted:

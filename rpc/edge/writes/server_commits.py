@@ -71,7 +71,6 @@ from quorepo.storage.operations.operation_jobs import (
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-ALLOW_MISSING_LEVEL = 17  # of the option `allow_missing_lfs`
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
 _INLINE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _INLINE_ACTIONS_MAX = 100
@@ -370,13 +369,12 @@ class Operations:
                 "objects were pruned concurrently", next_step="retry with the same request id"
             )
 
-        can_override = self._directory.level >= ALLOW_MISSING_LEVEL
         verified = Verified(
             Target(view.path, view, view.object_format),
             built.packs,
             is_unreviewed=built.is_unreviewed,
             taken=built.taken,
-            needs_lfs_files=built.needs_lfs_files and can_override,
+            needs_lfs_files=built.needs_lfs_files,
             missing_lfs_option=built.missing_lfs_option,
         )
         with Phase("commit", self._metrics.operation_phase("commit")):

@@ -3,11 +3,8 @@
 import pytest
 from support.access import add_user, can_fetch, create, fork, grant, listed, revoke
 from support.edge import TOKEN
-from support.grpc_api import serving_api
-from support.levels import raise_level, starting_at
 
 from quorepo import Client
-from quorepo.cluster.state.levels import BASE_LEVEL
 
 
 @pytest.fixture
@@ -69,17 +66,13 @@ def test_a_fork_keeps_out_the_creator_who_was_excluded_from_its_folder(api, team
     assert listed(api, user.token, path_prefix=team) == []
 
 
-def test_a_grant_from_before_the_upgrade_stays_and_a_revocation_names_it(tmp_path):
-    with starting_at(BASE_LEVEL), serving_api(tmp_path / "data") as api:
-        user = add_user(api, "write", "team/")
-        create(api, "team/old", user.token)
-        assert not any(
-            one.change_access.set_grant.of_creator for one in api.under_test.core.commands
-        )
-        raise_level(api.under_test)
-        create(api, "team/new", user.token)
+def test_a_creators_grant_from_an_older_release_stays_and_a_revocation_names_it(api, team):
+    user = add_user(api, "write", f"{team}/")
+    create(api, f"{team}/old")
+    grant(api, user.user, "admin", f"{team}/old")  # what releases before 0.15.0 stored
+    create(api, f"{team}/new", user.token)
 
-        with Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as admin:
-            change = admin.access.revoke(user.user, "team/")
-        assert [one.path for one in change.remaining] == ["team/old"]
-        assert listed(api, user.token) == ["team/old"]
+    with Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as admin:
+        change = admin.access.revoke(user.user, f"{team}/")
+    assert [one.path for one in change.remaining] == [f"{team}/old"]
+    assert listed(api, user.token) == [f"{team}/old"]

@@ -14,7 +14,6 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import push_history, serving_api
-from support.levels import raise_level, starting_at
 from support.ssh import running_ssh, with_key
 from support.waiting import eventually
 
@@ -330,12 +329,3 @@ def test_no_id_helps_to_guess_a_token(api, team):
     with pytest.raises(errors.InvalidArgument) as raised:
         audit(api, "/", token_id=owner.token)
     assert owner.token not in str(raised.value)
-
-
-def test_a_change_has_no_token_id_while_older_nodes_may_apply_it(tmp_path):
-    with starting_at(16), serving_api(tmp_path / "data") as api:
-        user = add_user(api, "admin")
-        create(api, "held", user.token)
-        raise_level(api.under_test)
-        create(api, "upgraded", user.token)
-        assert {record.path for record in audit(api, "/", token_id=user.id)} == {"upgraded"}

@@ -6,14 +6,9 @@ import dataclasses
 import uuid
 
 import pytest
-from support.edge import TOKEN
 from support.git import clone, git, refs_of
-from support.grpc_api import serving_api
-from support.levels import starting_at
 
-import quorepo
 from quorepo import errors
-from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.types import FileAction, Resolution, Resolved, Signature
 from quorepo.v1 import operation_pb2
 
@@ -275,16 +270,3 @@ def test_a_rebase_undoes_a_revert_only_on_request(client, path):
     assert refused.value.metadata["needs_field"] == "reapply_cherry_picks"
     made = client.operations.rebase(path, "topic", "main", committer=BOT, reapply_cherry_picks=True)
     assert made.commits_replayed == 1
-
-
-def test_before_the_upgrade_is_finished_both_only_warn(tmp_path):
-    with (
-        starting_at(BASE_LEVEL),
-        serving_api(tmp_path / "data") as api,
-        quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as client,
-    ):
-        move_a_folder(client, "moved")
-        revert_a_copy(client, "reverted")
-        assert client.operations.merge_check("moved", "main", "topic").clean
-        assert client.operations.merge("moved", "main", "topic", author=ADA).warnings
-        assert client.operations.rebase("reverted", "topic", "main", committer=BOT).warnings

@@ -11,7 +11,6 @@ import pytest
 from support.cli import runner
 from support.git import refs_of
 from support.grpc_api import serving_api
-from support.levels import starting_at
 from support.lfs_http import Lfs
 from support.lfs_pointers import WITHOUT_FILES, oid, pointer
 from support.load.operators import ADA
@@ -19,7 +18,6 @@ from support.maintenance import looked_after, run_maintenance
 from support.waiting import eventually
 
 from quorepo import errors
-from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_page
 from quorepo.rpc.edge.core_client.rejections import NeededAgain
 from quorepo.types import FileAction
@@ -109,22 +107,20 @@ def test_the_option_admits_missing_files_but_no_locked_ones(client, path, reposi
     assert "changes locked files" in repository.push(WITHOUT_FILES, "main")
 
 
-@pytest.mark.parametrize("level", [BASE_LEVEL, LEVEL])
-def test_a_bundle_needs_the_option_once_the_cluster_has_its_level(tmp_path, work, level):
+def test_a_bundle_needs_its_files_or_the_option(api, path, tmp_path, work):
     work.commit("first", {"a.bin": pointer(b"a")})
     work.git("bundle", "create", bundle := str(tmp_path / "bundle"), "main")
-    with starting_at(level), serving_api(tmp_path / "data") as api:
-        run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
-        done = run("repo", "unbundle", "app", bundle)
-        if level == LEVEL:
-            assert (done.exit_code != 0, "'a.bin'" in done.stderr) == (True, True)
-            assert "--allow-missing-lfs" in done.stderr
-            done = run("repo", "unbundle", "app", bundle, "--allow-missing-lfs")
-        assert (done.exit_code, "lfs push --all" in done.stderr) == (0, True)
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
 
-        pushed = Repository(api.under_test, work, "pushed")  # its option needs no level
-        assert "LFS files are missing here" in pushed.push("main")
-        assert pushed.push(WITHOUT_FILES, "main") == ""
+    done = run("repo", "unbundle", f"{path}-new", bundle)
+    assert (done.exit_code != 0, "'a.bin'" in done.stderr) == (True, True)
+    assert "--allow-missing-lfs" in done.stderr
+    done = run("repo", "unbundle", f"{path}-new", bundle, "--allow-missing-lfs")
+    assert (done.exit_code, "lfs push --all" in done.stderr) == (0, True)
+
+    pushed = Repository(api.under_test, work, f"{path}-pushed")
+    assert "LFS files are missing here" in pushed.push("main")
+    assert pushed.push(WITHOUT_FILES, "main") == ""
 
 
 @pytest.mark.parametrize("call", ["fetch", "merge", "pick", "rebase", "commit", "patch"])
@@ -167,25 +163,24 @@ def test_a_fork_follows_its_source_and_another_server_needs_no_option(
     client.operations.fetch_ref(new, "main", "main", source_repository=path)
 
 
-@pytest.mark.parametrize("level", [BASE_LEVEL, LEVEL])
-def test_the_commands_need_the_option_once_the_cluster_has_its_level(tmp_path, level):
+def test_the_commands_need_the_files_or_the_option(api, path, tmp_path):
     (file := tmp_path / "pointer").write_bytes(pointer(b"lost"))
-    with starting_at(level), serving_api(tmp_path / "data") as api:
-        run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
-        author = "--author", "A <a@example.org>"
-        for name in "old", "fetched", "merged":
-            run("repo", "create", name)
-        run("file", "put", "merged", "readme", __file__, *author)
-        for command in (
-            ("file", "put", "old", "a.bin", str(file), *author),
-            ("ref", "fetch", "fetched", "main", "--from=old:main"),
-            ("merge", "merged", "main", "--from=old:main", "--allow-unrelated-histories", *author),
-        ):
-            done = run(*command)
-            if level == LEVEL:
-                assert (done.exit_code != 0, "--allow-missing-lfs" in done.stderr) == (True, True)
-                done = run(*command, "--allow-missing-lfs")
-            assert done.exit_code == 0, done.stderr
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    author = "--author", "A <a@example.org>"
+    old, fetched, merged = (f"{path}-{name}" for name in ("old", "fetched", "merged"))
+    for name in old, fetched, merged:
+        run("repo", "create", name)
+    run("file", "put", merged, "readme", __file__, *author)
+
+    for command in (
+        ("file", "put", old, "a.bin", str(file), *author),
+        ("ref", "fetch", fetched, "main", f"--from={old}:main"),
+        ("merge", merged, "main", f"--from={old}:main", "--allow-unrelated-histories", *author),
+    ):
+        done = run(*command)
+        assert (done.exit_code != 0, "--allow-missing-lfs" in done.stderr) == (True, True)
+        done = run(*command, "--allow-missing-lfs")
+        assert done.exit_code == 0, done.stderr
 
 
 @pytest.mark.parametrize("url", ["ssh://git@ssh.example.com:7422/app.git", "git@n2:app.git"])

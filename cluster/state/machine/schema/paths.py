@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 
 PATH_LEVEL = 7
-MOVED_ID_LEVEL = 17  # of `moved_id` in `ReservePath` and `RenamePath`
 
 STATEMENTS = (
     """CREATE TABLE path_changes (         -- history, for watchers

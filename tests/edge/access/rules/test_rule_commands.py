@@ -6,13 +6,9 @@ import shlex
 import pytest
 from support.cli import runner
 from support.edge import TOKEN
-from support.grpc_api import serving_api
 from support.issuers import Platform
-from support.levels import starting_at
 
-import quorepo
 from quorepo import errors
-from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.rpc.edge.access import rule_reach
 from quorepo.rpc.edge.access.ref_patterns import checked_pattern, compile_patterns, meant_by
 
@@ -221,15 +217,3 @@ def test_a_removed_users_namesake_gets_the_push_rights_only_on_request(api, admi
     assert "inherits" in run("user", "add", pusher, "--inherit").stderr
     with pytest.raises(errors.AlreadyExists):
         admin.users.add(pusher)
-
-
-def test_before_the_upgrade_is_finished_a_namesake_only_gets_a_warning(tmp_path):
-    with (
-        starting_at(BASE_LEVEL),
-        serving_api(tmp_path / "data") as api,
-        quorepo.Client(str(api.under_test.edge.config.listen.grpc), token=TOKEN) as admin,
-    ):
-        admin.users.add("ann")
-        admin.rules.set("team/", "main", pushers=["ann"])
-        admin.users.remove("ann")
-        assert "inherits" in admin.users.add("ann").change.warnings[0]

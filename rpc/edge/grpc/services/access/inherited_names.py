@@ -15,7 +15,6 @@ from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.v1.rule_pb2 import Rule
 
 _NAMED_MAX = 10  # of each kind
-_INHERIT_LEVEL = 17  # of `AddUserRequest.inherit`
 
 
 async def inherited_by(
@@ -42,7 +41,7 @@ async def refuse_reused_name(
     A rule may also name a user who is yet to be added, as in a setup script.
     """
     await states.confirm_directory()
-    if directory.level < _INHERIT_LEVEL or not await directory.many_rows(possible_removals, name):
+    if not await directory.many_rows(possible_removals, name):
         return
     if directory.rows(access.user, name):  # apply refuses the name, or answers a retry
         return

@@ -26,7 +26,6 @@ from quorepo.rpc.edge.grpc.services.operations.operation_steps import (
     expected_value,
     value_to_keep,
 )
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.writes.server_commits import Operations, PreparedUpdate, UpdateResult
 from quorepo.storage.errors import (
@@ -40,7 +39,6 @@ from quorepo.storage.operations.operation_jobs import Refused
 from quorepo.v1 import common_pb2, operation_pb2
 
 PB = operation_pb2
-_OVERRIDES_LEVEL = 17  # of `ignore_folder_moves` and `reapply_cherry_picks`
 _MODES = {
     PB.MergeRequest.MODE_UNSPECIFIED: "any",
     PB.MergeRequest.MODE_FAST_FORWARD_OR_MERGE: "any",
@@ -66,7 +64,6 @@ class MergeCalls:
 
     def __init__(
         self,
-        directory: Directory,
         foreign: ForeignRevisions,
         guard: Guard,
         operations: Operations,
@@ -75,7 +72,6 @@ class MergeCalls:
         visible_refs: VisibleRefs,
         api: ApiSection,
     ) -> None:
-        self._directory = directory
         self._foreign = foreign
         self._guard = guard
         self._operations = operations
@@ -113,7 +109,7 @@ class MergeCalls:
                 text,
                 request.allow_unrelated_histories,
                 resolutions_of(request.destination, ours, theirs),
-                checks_folders=self._refuses(request.ignore_folder_moves),
+                checks_folders=not request.ignore_folder_moves,
             )
             return await self._build_on_tip(view, branch, spec, request, theirs)
 
@@ -207,8 +203,8 @@ class MergeCalls:
                 upstream,
                 committer,
                 commits_max,
-                checks_folders=self._refuses(request.ignore_folder_moves),
-                checks_reverts=self._refuses(request.reapply_cherry_picks),
+                checks_folders=not request.ignore_folder_moves,
+                checks_reverts=not request.reapply_cherry_picks,
             )
             return await self._build_on_tip(view, branch, spec, request, onto)
 
@@ -242,17 +238,11 @@ class MergeCalls:
                 request.message,
                 request.allow_empty,
                 resolutions_of(request.destination, ours, commit),
-                checks_folders=self._refuses(request.ignore_folder_moves),
+                checks_folders=not request.ignore_folder_moves,
             )
             return await self._build_on_tip(view, branch, spec, request, commit)
 
         return await self._steps.change(request, branch, build, context, request.expected)
-
-    def _refuses(self, is_overridden: bool) -> bool:
-        """Returns whether a failed check refuses the operation. It only warns while no caller can
-        override it.
-        """
-        return not is_overridden and self._directory.level >= _OVERRIDES_LEVEL
 
     async def _build_on_tip(
         self,
@@ -301,7 +291,7 @@ class MergeCalls:
                 nobody,
                 b"",
                 allow_empty=False,
-                checks_folders=self._refuses(request.ignore_folder_moves),
+                checks_folders=not request.ignore_folder_moves,
             )
         return merging.Merge(
             ours,
@@ -311,5 +301,5 @@ class MergeCalls:
             nobody,
             b"",
             request.allow_unrelated_histories,
-            checks_folders=self._refuses(request.ignore_folder_moves),
+            checks_folders=not request.ignore_folder_moves,
         )

@@ -30,13 +30,11 @@ from quorepo.rpc.edge.imports.lfs_import import LfsMode
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_forwarded
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, CreatedRepository, NewRepositories
-from quorepo.rpc.edge.writes.server_commits import ALLOW_MISSING_LEVEL
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.bundle_header import BundleHeaderParser
@@ -71,7 +69,6 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
 
     def __init__(
         self,
-        directory: Directory,
         disk: DiskReserve,
         folder_targets: FolderTargets,
         guard: Guard,
@@ -84,7 +81,6 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         limits: StorageLimits,
         node: NodeSection,
     ) -> None:
-        self._cluster = directory
         self._disk = disk
         self._folder_targets = folder_targets
         self._guard = guard
@@ -116,10 +112,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
                 made = await self._new.created_earlier(path, origin) or made
             else:
                 self._new.check_space()
-                # Below that level, the caller could not ask for an exception.
-                refuses = (
-                    not header.allow_missing_lfs and self._cluster.level >= ALLOW_MISSING_LEVEL
-                )
+                refuses = not header.allow_missing_lfs
                 made = await self._from_bundle(path, origin, incoming, refuses_pointers=refuses)
                 log_fields["bytes"] = incoming.received_bytes
         return PB.CreateRepositoryFromBundleResponse(

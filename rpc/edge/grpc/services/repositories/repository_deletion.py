@@ -178,15 +178,14 @@ class DeletionCalls:
         source = Resource(row.deleted_path or path, wanted)
         transfer = await self._restrictions.of_undeletion(source, path)
         self._repository_rules.check_undeletion(transfer)
-        warnings = []
         if not request.keep_expiry:
-            warnings = await self._expiries.check_move(wanted, source.path, path, is_deleted=True)
+            await self._expiries.check_move(wanted, source.path, path, is_deleted=True)
 
         result = await self._repositories.reservations.undelete(
             reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
         answer = self._undeleted(transfer, result)
-        answer.warnings.extend([*slash_warnings(request.path), *warnings])
+        answer.warnings.extend(slash_warnings(request.path))
         return answer
 
     async def PurgeRepository(

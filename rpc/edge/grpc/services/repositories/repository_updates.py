@@ -181,16 +181,12 @@ class UpdateCalls:
 
         if not is_temporary(path):  # a restore ends with a rename to the former name
             self._reads.check_new_path(new_path)
-        expiry_warnings = []
         if view.path == path:  # else it is a retry
             await self._repositories.check_old_paths({path: view.repository_id})
             if not request.keep_expiry:
-                expiry_warnings = await self._expiries.check_move(
-                    view.repository_id, path, new_path
-                )
+                await self._expiries.check_move(view.repository_id, path, new_path)
         if request.dry_run:
-            warnings = [*slash_warnings(request.new_path), *expiry_warnings]
-            return await self._preview(origin, view, new_path, warnings)
+            return await self._preview(origin, view, new_path, slash_warnings(request.new_path))
 
         transfer = await self._repository_rules.check_rename(origin, view, new_path)
         integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
@@ -214,7 +210,7 @@ class UpdateCalls:
             raise Rejected("the request id belongs to another rename", unchanged=True)
 
         answer = await self._renamed(result.path)
-        answer.warnings.extend([*slash_warnings(request.new_path), *expiry_warnings])
+        answer.warnings.extend(slash_warnings(request.new_path))
         if transfer and answer.repository_id == view.repository_id:
             answer.warnings.extend(
                 self._restrictions.warnings(identity, transfer, view.repository_id)
