@@ -35,8 +35,8 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import Overtaken
-from quorepo.rpc.edge.paths.folder_review import FolderReviews, mirrored
-from quorepo.rpc.edge.paths.folder_settings import (
+from quorepo.rpc.edge.paths.review import FolderReviews, mirrored
+from quorepo.rpc.edge.paths.settings import (
     FolderPaths,
     Setting,
     bindings_into,

@@ -17,7 +17,7 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_purge import Reposit
 from quorepo.rpc.edge.grpc.services.repositories.repository_updates import UpdateCalls
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.paths.folder_moves import FolderMoves
-from quorepo.rpc.edge.paths.folder_review import FolderReviews
+from quorepo.rpc.edge.paths.review import FolderReviews
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.access.path_limits import listed_rule, may_change
 from quorepo.rpc.edge.access.rule_fields import restricts_as_much
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.integrations import KINDS, Found, parsed_integration
-from quorepo.rpc.edge.paths.folder_settings import (
+from quorepo.rpc.edge.paths.settings import (
     GRANT,
     FolderPaths,
     Setting,
