@@ -242,8 +242,8 @@ class CommitFilesRequest(_message.Message):
         allow_empty: _builtins.bool
         """allows a commit that changes nothing; else FAILED_PRECONDITION"""
         unambiguous: _builtins.bool
-        """For a patch: refuses a hunk that could apply in two places. A hunk that removes lines and matches only
-        once then needs no context.
+        """For a patch: refuses a hunk that fits in several places even at its own line, unless the patch's `index`
+        line names the present file. A hunk that removes lines and fits only once then needs no context.
         """
         allow_missing_lfs: _builtins.bool
         """as in MergeRequest"""

@@ -46,6 +46,7 @@ _FOLDER, _GITLINK, _TYPE = 0o040000, 0o160000, 0o170000
 _SUBMODULE = re.compile(rb"Subproject commit (.*?)(?:-dirty)?\n")
 _LINE = re.compile(rb".*\n|.+")
 _COMPARED_LINES_MAX = 100_000_000  # in the search for hunks that have moved: some seconds
+_PLACES_SHOWN_MAX = 5
 _REMAKE = "make the patch again, on the commit that it is applied to"
 
 
@@ -65,7 +66,7 @@ class ApplyPatch(Struct, tag=True):
     commits_max: int
     files_max: int
     bytes_max: int
-    unambiguous: bool = False  # refuses a hunk that could mean two places
+    unambiguous: bool = False  # trusts no line number without a matching `index` line
 
     def make(self, objects: NewObjects) -> tuple[bytes, OperationResponse]:
         """Commits the patch, and returns the new tip and the answer. Raises InvalidArgument (a
@@ -216,10 +217,14 @@ class _Patcher:
             return mode, old_id
 
         has_full_id = len(file.new_id) == 2 * len(self.tree)
-        if file.binary and not (_is_made_for(file, old) and has_full_id):
+        is_made_for = _is_made_for(file, old)
+        if file.binary and not (is_made_for and has_full_id):
             raise _misfit(file, "the binary patch was made for another content")
         before = self._content(old)
-        content = self._inflated(file, before) if file.binary else self._with_hunks(file, before)
+        if file.binary:
+            content = self._inflated(file, before)
+        else:
+            content = self._with_hunks(file, before, is_made_for=is_made_for)
 
         if file.kind == "delete":
             if content:
@@ -272,7 +277,8 @@ class _Patcher:
         except zlib.error, IndexError, ApplyDeltaError:
             raise InvalidArgument(f"the binary patch of {shown(file.path)} is damaged") from None
 
-    def _with_hunks(self, file: FilePatch, before: bytes) -> bytes:
+    def _with_hunks(self, file: FilePatch, before: bytes, *, is_made_for: bool) -> bytes:
+        """Returns a file's content after its hunks. Raises Rejected."""
         original: list[bytes] = _LINE.findall(before)
         lines, warnings = list(original), []
         # No hunk may match what an earlier hunk wrote, so None stands for those lines here.
@@ -283,16 +289,20 @@ class _Patcher:
             at = self._find(name, hunk, untouched)
             if hunk.old and (found := old_numbers[at]) != hunk.old_start:
                 named = bisect.bisect_left(old_numbers, hunk.old_start)
-                if untouched[named : named + len(hunk.old)] == hunk.old and _ends_line(hunk):
-                    at = named
-                    warnings.append(f"{name} was applied there, but also fits at line {found}")
+                fits_there = untouched[named : named + len(hunk.old)] == hunk.old
+                if is_made_for and fits_there and _ends_line(hunk):
+                    at = named  # git goes by the new line number, which an edit may have outdated
                 else:
                     warnings.append(f"{name} was applied at line {found}")
             span = slice(at, at + len(hunk.old))
             lines[span] = hunk.new
             untouched[span] = [None] * len(hunk.new)
             old_numbers[span] = [old_numbers[at]] * len(hunk.new)
-        if warnings and self._spec.unambiguous:
+
+        # In a changed file, other lines that equal a hunk's may have moved to its line number.
+        # So only an unchanged file lets that number choose among several places.
+        may_have_changed = not is_made_for and (file.old_id or self._spec.unambiguous)
+        if warnings or may_have_changed:
             self._check_unique(file, original)
         self.warnings += warnings
         return b"".join(lines)
@@ -302,7 +312,8 @@ class _Patcher:
         at = next(self._fits(hunk, lines, _places(hunk, last=len(lines) - len(hunk.old))), None)
         if at is not None:
             return at
-        places = self._first_two(hunk, lines)
+        everywhere = range(len(lines) - len(hunk.old) + 1)
+        places = list(itertools.islice(self._fits(hunk, lines, everywhere), 2))
         # A hunk that only adds lines would fit again after it was applied.
         removes_lines = not set(hunk.old) <= set(hunk.new)
         if self._spec.unambiguous and len(places) == 1 and removes_lines and _ends_line(hunk):
@@ -318,18 +329,22 @@ class _Patcher:
         raise Rejected(f"{name} does not apply: {why}", next_step=_REMAKE)
 
     def _check_unique(self, file: FilePatch, lines: list[bytes]) -> None:
-        """Refuses each hunk that fits twice, in a file whose line numbers are in doubt."""
-        for number, hunk in enumerate(file.hunks, 1):
-            if len(places := self._first_two(hunk, lines)) > 1:
-                raise Rejected(
-                    f"{_hunk_name(file, number)} is ambiguous: it fits at line {places[0] + 1} "
-                    f"and at line {places[1] + 1}",
-                    next_step="give it more lines of context, above and below its change",
-                )
+        """Raises Rejected if a hunk fits in several places of a file."""
+        # A hunk is tried only where its rarest line is. A lock file can have a thousand hunks.
+        indexes: dict[bytes, list[int]] = {line: [] for hunk in file.hunks for line in hunk.old}
+        for index, line in enumerate(lines):
+            if line in indexes:
+                indexes[line].append(index)
 
-    def _first_two(self, hunk: Hunk, lines: Sequence[bytes | None]) -> list[int]:
-        everywhere = range(len(lines) - len(hunk.old) + 1)
-        return list(itertools.islice(self._fits(hunk, lines, everywhere), 2))
+        for number, hunk in enumerate(file.hunks, 1):
+            if not hunk.old:  # it applies only to an empty file
+                continue
+            rarest = min(hunk.old, key=lambda line: len(indexes[line]))
+            offset = hunk.old.index(rarest)
+            starts = (index - offset for index in indexes[rarest] if index >= offset)
+            places = list(itertools.islice(self._fits(hunk, lines, starts), _PLACES_SHOWN_MAX + 1))
+            if len(places) > 1:
+                raise _ambiguous(_hunk_name(file, number), places)
 
     def _fits(
         self, hunk: Hunk, lines: Sequence[bytes | None], places: Iterable[int]
@@ -384,6 +399,16 @@ def _is_made_for(file: FilePatch, old: Entry | None) -> bool:
 
 def _misfit(file: FilePatch, why: str) -> Rejected:
     return Rejected(f"the patch of {shown(file.path)} does not apply: {why}", next_step=_REMAKE)
+
+
+def _ambiguous(name: str, places: list[int]) -> Rejected:
+    *first, last = (str(at + 1) for at in places)
+    more = last if len(places) <= _PLACES_SHOWN_MAX else "more"
+    return Rejected(
+        f"{name} is ambiguous: it fits at lines {', '.join(first)} and {more}",
+        next_step="give it more lines of context (`git diff -U20`), or make the patch again "
+        "with git, on the commit that it is applied to",
+    )
 
 
 def _over(what: str, limit: str, value: int) -> LimitExceeded:

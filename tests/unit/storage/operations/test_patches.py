@@ -178,28 +178,101 @@ def test_a_date_is_refused_if_a_part_of_it_would_be_dropped(repository, date):
         repository.ours(repository.base, mail, mails=True)
 
 
-@pytest.mark.parametrize("line", [2, 3, 5, 6, 9, 99])
+@pytest.mark.parametrize("line", [2, 5, 9, 99])
 def test_a_hunk_at_an_offset_lands_where_git_puts_it(repository, line):
-    hunk = b"@@ -%d,3 +%d,4 @@\n a\n b\n+%%d\n c\n" % (line, line)
-    diff = b"--- a/twice\n+++ b/twice\n" + hunk % 1 + hunk % 2
+    diff = DIFF + HUNK.replace(b"-5,3 +5,3", b"-%d,3 +%d,3" % (line, line))
     assert repository.ours(repository.tip, diff)["tree"] == repository.apply(repository.tip, diff)
 
 
-TWICE = b"--- a/twice\n+++ b/twice\n"
+def sections(debug="false", above=0):
+    """Two sections with equal lines, below some comments. `debug` is that of the second."""
+    text = "[%s]\na\nb\nc\ndebug = %s\nw\nx\ny\nz\n"
+    return "#\n" * above + text % ("production", "false") + text % ("staging", debug)
+
+
+@pytest.fixture(scope="module")
+def settings(tmp_path_factory):
+    """Has the branches `off-N` and `on-N`, whose file begins with N comments."""
+    work = WorkTree(tmp_path_factory.mktemp("settings"))
+    for above in 0, 7, 9:
+        for name, debug in ("off", "false"), ("on", "true"):
+            work.commit(name, {"app.ini": sections(debug, above)})
+            work.git("branch", f"{name}-{above}")
+    work.git("repack", "-ad")
+    return Patching(work.path, work.path / ".git")
+
+
+def without_index(patch):
+    return re.sub(rb"(?m)^index .*\n", b"", patch)
+
+
+@pytest.mark.parametrize("unambiguous", [False, True])
+@pytest.mark.parametrize("mails", [False, True])
+@pytest.mark.parametrize("above", [7, 9])  # with 9, the other section is at the hunk's line
+def test_a_hunk_that_fits_twice_in_a_changed_file_is_refused(settings, above, mails, unambiguous):
+    def make(*options, of):
+        if mails:
+            return settings.run("format-patch", "--stdout", "-1", *options, f"on-{of}")
+        return settings.run("diff", *options, f"off-{of}", f"on-{of}")
+
+    def apply(patch):
+        base = settings.oid(f"off-{above}")
+        return settings.ours(base, patch, mails=mails, unambiguous=unambiguous)["tree"]
+
+    with pytest.raises(Rejected, match=f"fits at lines {above + 2} and {above + 11}"):
+        apply(make(of=0))
+
+    # Both ways out that the refusal names.
+    wanted = settings.oid(f"on-{above}^{{tree}}")
+    assert apply(make("-U4", of=0)) == apply(make(of=above)) == wanted
+
+
+def test_without_an_index_line_only_a_hunk_at_its_line_may_fit_twice(settings):
+    diff, base = without_index(settings.run("diff", "off-0", "on-0")), settings.oid("off-0")
+    assert settings.ours(base, diff)["tree"] == settings.oid("on-0^{tree}")
+    with pytest.raises(Rejected, match="is ambiguous"):
+        settings.ours(settings.oid("off-7"), diff)
+    with pytest.raises(Rejected, match="is ambiguous"):
+        settings.ours(base, diff, unambiguous=True)
+
+
+def test_a_hunk_that_moved_casts_doubt_on_the_lines_of_the_others(settings):
+    twin = settings.run("diff", "off-0", "on-0").partition(b"+++ b/app.ini\n")[2]
+    moved = b"@@ -18,2 +18,2 @@\n-[staging]\n+[test]\n a\n"
+    with pytest.raises(Rejected, match=r"hunk 1 .* is ambiguous"):
+        settings.ours(settings.oid("off-9"), b"--- a/app.ini\n+++ b/app.ini\n" + twin + moved)
 
 
 @pytest.mark.parametrize(
     "hunk", [b"@@ -5,2 +5,2 @@\n b\n-c\n+C\n", b"@@ -5,3 +11,3 @@\n b\n-c\n+C\n a\n"]
 )
-def test_a_hunk_that_fits_at_its_line_is_not_moved(repository, hunk):
-    first = TWICE + b"@@ -1,2 +1,3 @@\n a\n+new\n b\n"
+def test_an_edited_hunk_that_git_would_move_stays_at_its_line_in_an_unchanged_file(
+    repository, hunk
+):
+    index = b"index %b..1234567\n" % repository.oid("main:twice").encode()
+    first = b"diff --git a/twice b/twice\n%b--- a/twice\n+++ b/twice\n" % index
+    first += b"@@ -1,2 +1,3 @@\n a\n+new\n b\n"
     exact = first + b"@@ -5,3 +6,3 @@\n b\n-c\n+C\n a\n"
     ours = repository.ours(repository.tip, first + hunk)
     assert ours["tree"] == repository.apply(repository.tip, exact)
-    assert "also fits at line" in ours["warnings"][0]
-    assert "warnings" not in repository.ours(repository.tip, exact, unambiguous=True)
-    with pytest.raises(Rejected, match="is ambiguous"):
-        repository.ours(repository.tip, first + hunk, unambiguous=True)
+    assert "warnings" not in ours
+    with pytest.raises(Rejected, match="fits at lines 1, 4, 7, 10 and 13"):
+        repository.ours(repository.tip, without_index(first) + hunk)
+
+
+def test_many_hunks_of_a_long_file_are_checked_within_the_limit_of_work(tmp_path):
+    def lock(version):
+        versions = enumerate([0] * 5 + [version] + [0] * 4)
+        ten = "".join(f"{{\nname %(n)d.{place}\nversion {one}\n}}\n" for place, one in versions)
+        return "".join(ten % {"n": number} for number in range(1000))
+
+    work = WorkTree(tmp_path)
+    for text in lock(1), lock(2), lock(1) + "end\n", lock(2) + "end\n":
+        work.commit("lock", {"lock": text})
+    work.git("repack", "-ad")
+    locks = Patching(tmp_path, tmp_path / ".git")
+    ours = locks.ours(locks.oid("main~"), locks.run("diff", "main~3", "main~2"))
+    assert ours["tree"] == locks.oid("main^{tree}")
 
 
 @pytest.mark.parametrize("line", [1, 9])
