@@ -15,8 +15,8 @@ from typing import Self
 
 from google.protobuf.message import DecodeError, Message
 
-from quorepo.cluster.backup.archive.bucket import INCOMING, TIMEOUT_S, Bucket, Listed
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.bucket import INCOMING, RETAINED, TIMEOUT_S, Bucket, Listed
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveRefused, ArchiveUnusable
 from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
 
 MARKS = "marks"
@@ -103,6 +103,15 @@ class Archive:
         Readers still use it.
         """
         self.create(f"{MARKS}/{name}", why.encode())
+
+    def renew_mark(self, name: str, why: str) -> None:
+        """Dates an object's mark to now. Only an operator's command may do this."""
+        mark = f"{MARKS}/{name}"
+        try:
+            self.bucket.replace(mark, self.sealer.seal(mark, why.encode(), compress=True))
+        except ArchiveRefused as refusal:
+            if refusal.cause != RETAINED:  # nobody can delete such a mark either
+                raise
 
     def is_marked(self, name: str) -> bool:
         """Returns whether an object is marked as damaged, expired or purged; see `mark`."""

@@ -195,10 +195,11 @@ _REFUSALS = (
     ),
 )
 # Transient faults that obstore may not retry. It retries a failed connect, 408, 429 and 5xx, but a
-# broken connection only for a read or an overwrite, and not within a listing's body. See
-# client/retry.rs of the crate object_store.
+# broken connection only for a read or an overwrite, and not within a listing's body. It counts its
+# period from the request's start, so that is over after a timeout. See client/retry.rs of the crate
+# object_store.
 _TRANSIENT = re.compile(
-    r"HttpError \{\s*kind: (Interrupted|Request|Decode|Unknown)"
+    r"HttpError \{\s*kind: (Interrupted|Request|Decode|Unknown|Timeout)"
     r"|<Code>(RequestTimeout|IncompleteBody|BadDigest|ConditionalRequestConflict|OperationAborted)<"
     r"|\(code: (408|429|50[0234]|InternalError|ServiceUnavailable|SlowDown)\)"  # within a batch
 )
@@ -253,8 +254,8 @@ class Bucket:
     def __init__(self, url: str, *, create: bool = False, timeout_s: float = TIMEOUT_S) -> None:
         """Opens the store; `create` makes a missing folder. Raises InvalidArgument for a wrong URL.
 
-        A store may be silent for `timeout_s`. After a transient fault, a request is retried for a
-        quarter of that.
+        A store may be silent for `timeout_s`. After a transient fault or such a silence, a request
+        is retried for a quarter of that.
         """
         self.url, self._timeout_s = StoreUrl.parse(url), timeout_s
         self._denies_taken_names = self._is_link_slow = False
@@ -323,7 +324,10 @@ class Bucket:
             self._attempts().run(lambda: self._put(name, data, overwrite=True))
 
     def delete(self, name: str) -> None:
-        """Removes an object, if it exists. A node never does this."""
+        """Removes an object, if it exists. A node never does this.
+
+        The request may be repeated, or arrive late. So nobody may reuse the name soon afterwards.
+        """
         with self._doing(f"delete {name} from"), _unless_absent():
             self._attempts().run(lambda: obstore.delete(self._store, name))
 

@@ -33,6 +33,7 @@ WEED = Path(__file__).resolve().parents[3] / "build" / "seaweedfs" / "bin" / "we
 _PAGE, _CHUNK_BYTES = 1000, 32 * 1024
 # Transient faults. The first three come instead of the request's effect, and the others after it.
 FAULTS = ("reset", "400", "409", "late reset", "late close", "late 500", "cut body")
+SILENCES = ("silence", "late silence", "stalled body")  # they last until the client gives up
 _ALLOWED = {
     "operator": ["s3:*"],
     "node": ["s3:GetObject", "s3:ListBucket", "s3:PutObject"],
@@ -124,7 +125,7 @@ class FakeS3(MockServer):
         self.url = f"s3://backup?endpoint=http://{host}:{self.server_port}"
         self.refusal = lambda method, name: None  # or a status and an error code
         self.on_request = lambda method, path: None  # may wait, without holding others up
-        self.fault = lambda method, name: None  # or one of FAULTS
+        self.fault = lambda method, name: None  # or one of FAULTS or SILENCES
         self.ignores_conditions = False
         self.old_listing = None  # an earlier result of `objects`
         self.has_object_lock = False  # with a default retention
@@ -196,6 +197,9 @@ class _Handler(BaseHTTPRequestHandler):
         if fault == "reset":
             self._reset()
             return
+        if fault == "silence":
+            self.rfile.read()
+            return
         try:
             if fault == "400":
                 raise _Refusal(400, "RequestTimeout")
@@ -210,8 +214,11 @@ class _Handler(BaseHTTPRequestHandler):
             answer = text.encode()
         if fault == "late reset":
             self._reset()
-        elif fault != "late close":
-            self._send(500 if fault == "late 500" else status, answer, is_cut=fault == "cut body")
+        elif fault not in ("late close", "late silence"):
+            is_cut = fault in ("cut body", "stalled body")
+            self._send(500 if fault == "late 500" else status, answer, is_cut=is_cut)
+        if fault in SILENCES:
+            self.rfile.read()
 
     def _reset(self):
         self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -18,6 +18,9 @@ so the wait counts from either kind of mark. Small records, such as old receipts
 Invariant: a base is deleted before the objects that it references. So an interrupted run leaves no
 base that a restore can choose but not complete.
 
+A deletion may be retried, or reach the store late. A writer could upload a pack under the same name
+once its mark is gone, so the mark is renewed before the deletion, and stays for another day.
+
 A segment or pack that is needed again keeps its mark, because another run may be deleting it. The
 next base uploads such packs again. cluster/backup/DESIGN.md lists the archive's objects.
 """
@@ -116,7 +119,7 @@ def plan_expiry(
     archive.refuse_tier()
     outdated_rival_records = refuse_rivals(archive)  # a rival is a second cluster with this id
 
-    planner = _Planner(archive, scratch, now_ms - keep_ms, now_ms - wait_ms)
+    planner = _Planner(archive, scratch, now_ms, keep_ms, wait_ms)
     try:
         plan = planner.run()
     except ArchiveDamaged as fault:
@@ -158,11 +161,13 @@ def expire(archive: Archive, plan: ExpiryPlan) -> None:
     def delete(name: str) -> None:
         # If the mark is gone, another run has deleted the object since the plan was made. A writer
         # may then have uploaded a new one under the same name, which must stay.
-        if archive.is_marked(name):
-            if COPY.fullmatch(name):
-                delete_pieces(archive, name, plan.objects[name])
-            else:
-                archive.bucket.delete(name)
+        if not archive.is_marked(name):
+            return
+        if COPY.fullmatch(name):
+            archive.renew_mark(name, "expired")
+            delete_pieces(archive, name, plan.objects[name])
+        else:  # a log only grows, so no writer reuses a segment's name
+            archive.bucket.delete(name)
             archive.bucket.delete(f"{MARKS}/{name}")
 
     # Each marker is written before the deletion that it explains, and bases go before their data.
@@ -187,13 +192,13 @@ class _Planner:
     """
 
     def __init__(
-        self, archive: Archive, scratch: Path, keep_from_ms: int, marked_before_ms: int
+        self, archive: Archive, scratch: Path, now_ms: int, keep_ms: int, wait_ms: int
     ) -> None:
         self._archive = archive
-        self._marked_before_ms = marked_before_ms
+        self._marked_before_ms = now_ms - wait_ms
+        self._deleted_before_ms = now_ms - WAIT_MS  # no request of such a deletion is under way
         self._state_file = scratch / "state.sqlite3"
         self._catalog_file = scratch / "catalog.sqlite3"
-        self.marks = archive.marks()
         self.logs = all_logs(archive)
 
         # Objects are listed before the references to them are read. In the other order, an object
@@ -204,12 +209,14 @@ class _Planner:
                 if one.name.rpartition("/")[2].isdecimal():
                     objects[one.name] = [one]
 
-        # An interrupted run may have deleted an object, and left its mark.
+        # Marks outlast their objects. They are listed last, so that a copy that another run has
+        # just deleted does not appear with its old mark.
+        self.marks = archive.marks()
         folders = tuple(f"{log.folder}/segments/" for log in self.logs)
         for name in self.marks:
             if COPY.fullmatch(name) or name.startswith(folders):
                 objects.setdefault(name, [])
-        self._plan = ExpiryPlan(keep_from_ms, objects)
+        self._plan = ExpiryPlan(now_ms - keep_ms, objects)
 
         # What no retained start needs. It may be marked.
         self._expired = set(map(_without_copy_number, objects))
@@ -265,8 +272,11 @@ class _Planner:
             if file not in self._expired:
                 continue
 
+            if not pieces and COPY.fullmatch(name):  # only its mark is left
+                if self.marks[name] <= self._deleted_before_ms and file in self._unreferenced:
+                    plan.records_to_delete.append(f"{MARKS}/{name}")
             # An expired base stays restorable until it is deleted, so its objects wait for it.
-            if self._is_marked_long_enough(name) and file in self._unreferenced:
+            elif self._is_marked_long_enough(name) and file in self._unreferenced:
                 plan.to_delete.append(name)
             elif name in self.marks:
                 plan.waiting.append(name)

@@ -164,6 +164,8 @@ def purge(archive: Archive, repository_id: str, scratch: Path) -> PurgePlan:
             list(parallel_map(lambda name: archive.mark(name, "purged"), new))
             marked |= new
 
+    # An expiry removes an old mark once its copy is gone, although a deletion may be under way.
+    list(parallel_map(lambda copy: archive.renew_mark(copy, "purged"), plan.copies))
     list(parallel_map(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
     list(parallel_map(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
     return plan

@@ -4,12 +4,15 @@ import itertools
 import os
 
 import pytest
+from support.backup.archived_cluster import id_of
 from support.backup.archives import flip_byte
 from support.backup.expiries import plan, run, run_twice
 
+from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
 from quorepo.cluster.backup.archive.maintenance.archive_expiry import expire
-from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories
+from quorepo.cluster.backup.archive.maintenance.archive_purge import known_repositories, purge
+from quorepo.cluster.backup.archive.maintenance.marked_objects import COPY
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
 from quorepo.storage.errors import NotFound
 
@@ -32,6 +35,8 @@ def test_it_marks_and_deletes_a_day_later(site, root):
     with pytest.raises(NotFound, match="begins at"):
         site.restored("app", first)
     assert not site.verify().findings
+    assert all(map(COPY.fullmatch, site.archive.marks()))
+    run(site, in_days=2)
     assert not site.archive.marks()
     assert foreign.exists()
 
@@ -99,6 +104,35 @@ def test_an_outdated_plan_spares_what_was_written_again(site):
     assert site.restored("new") == {b"old and large"}
 
 
+@pytest.mark.parametrize("command", ["expire", "purge"])
+def test_a_deletion_that_is_repeated_after_other_expiries_spares_a_new_upload(
+    site, monkeypatch, command
+):
+    site.work()
+    run(site)
+    site.pass_days(0)  # the marks are now old
+    bucket, repeated = site.archive.bucket, []
+
+    def delete(name):
+        Bucket.delete(bucket, name)
+        if name.startswith("packs/"):
+            repeated.append(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bucket, "delete", delete)
+        if command == "purge":
+            purge(site.archive, id_of("gone"), site.folder)
+        else:
+            run(site)
+    assert not site.holds(b"old and large")
+
+    run(site)
+    site.push("new", b"old and large", inline=False)
+    for name in repeated:
+        bucket.delete(name)
+    assert site.restored("new") == {b"old and large"}
+
+
 def test_a_timeline_stays_until_the_next_has_a_base(site):
     site.work()
     first = site.storage.archived
@@ -156,7 +190,8 @@ def test_an_interrupted_run_leaves_every_offered_moment_whole(site, monkeypatch)
             run(site, in_days=2)
         assert not site.verify().findings
     monkeypatch.undo()
-    run(site, in_days=2)
+    for _ in range(2):
+        run(site, in_days=2)
     assert EMPTY not in starts(site.storage.archived)
     assert not site.archive.marks()
     assert not site.holds(b"old and large")

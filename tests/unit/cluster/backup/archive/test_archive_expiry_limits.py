@@ -61,6 +61,8 @@ def test_only_what_no_kept_moment_needs_is_marked_and_then_deleted(site, expirin
     assert starts(log) == log.bases()
     assert not site.holds(b"old")
     assert site.restored("app") == {b"small", b"large"}
+
+    run(site, in_days=2)  # a deleted copy's mark stays for a day
     assert not site.archive.marks()
 
 

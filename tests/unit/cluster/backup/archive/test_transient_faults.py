@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler
 import pytest
 from support.backup.archived_cluster import DAY_MS, now_ms
 from support.backup.played_core import Node, back_up
-from support.backup.s3_servers import FAULTS, fake_s3
+from support.backup.s3_servers import FAULTS, SILENCES, fake_s3
 from support.mock_server import MockServer, request_body
 from support.state.state_log import Machine
 
@@ -121,9 +121,9 @@ def test_an_expiry_survives_a_fault_at_any_request(store, methods, site, archive
         assert store.objects().keys() == expected, failed
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", FAULTS + SILENCES)
 def test_each_kind_of_request_is_retried(store, fault):
-    bucket = Bucket(store.url)
+    bucket = Bucket(store.url, timeout_s=0.5 if fault in SILENCES else bucket_module.TIMEOUT_S)
     requests = [
         (lambda: bucket.create("a/b/own", b"first"), True),
         (lambda: bucket.create("a/b/own", b"of another writer"), False),
@@ -140,6 +140,16 @@ def test_each_kind_of_request_is_retried(store, fault):
         failed = fail_once(store, fault)
         assert request() == result, failed
         assert failed
+
+
+def test_a_mark_under_retention_need_not_be_renewed(store):
+    archive = Archive.open(store.url)
+    store.refusal = lambda *_: (403, "RetentionPolicyNotMet")
+    archive.renew_mark("name", "purged")
+
+    store.refusal = lambda *_: (403, "AccessDenied")
+    with pytest.raises(ArchiveRefused):
+        archive.renew_mark("name", "purged")
 
 
 def test_a_retried_write_knows_its_object_in_a_store_that_denies_taken_names(store):
@@ -179,8 +189,9 @@ def test_a_listing_continues_behind_its_last_page(store, root):
         list(Bucket(store.url).listing("a"))
 
 
-def test_a_lasting_fault_is_an_outage(store):
-    store.fault = lambda *_: "reset"
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+def test_a_lasting_fault_is_an_outage(store, fault):
+    store.fault = lambda *_: fault
     with pytest.raises(ArchiveUnavailable) as caught:
         Bucket(store.url, timeout_s=1).delete("name")
     assert not isinstance(caught.value, ArchiveRefused)
