@@ -42,6 +42,8 @@ class PushOutcome:
     unpack: str = "ok"
     statuses: dict[int, RefStatus] = dataclasses.field(default_factory=dict)
     explanation: str = ""  # for people, on side-band 2
+    # Apart from the accepted refs: the push created its repository, or may have been sent before.
+    may_have_changed: bool = False
 
     def open(self) -> list[int]:
         """Returns the positions of the refs that have no status yet."""
@@ -71,7 +73,7 @@ class PushOutcome:
 
     def mark_unknown(self, cause: str) -> None:
         """Marks the outcome of all refs without a status as unknown."""
-        self.unpack = without_conclusion(cause)
+        self.unpack = cause
         self.settle(Unknown())
 
     def result_label(self, error: QuorepoError | None) -> str:
@@ -91,7 +93,16 @@ class PushOutcome:
 
     def report(self, changes: Sequence[RefChange], capabilities: PushCapabilities) -> bytes:
         """Encodes git's report-status, which ends the response to a push."""
+        unpack = self.unpack
         statuses = [(change.name, self.statuses[i]) for i, change in enumerate(changes)]
+        if self.may_have_changed or not all(isinstance(one, Ng) for _, one in statuses):
+            # An error speaks only for its own step, and some clients show nothing but the error.
+            unpack = without_conclusion(unpack)
+            statuses = [
+                (name, Ng(without_conclusion(one.reason)) if isinstance(one, Ng) else one)
+                for name, one in statuses
+            ]
+
         loud = dataclasses.replace(capabilities, quiet=False)
         explanation = push_progress(self.explanation, loud) if self.explanation else b""
-        return explanation + report_status(PushReport(self.unpack, statuses), capabilities)
+        return explanation + report_status(PushReport(unpack, statuses), capabilities)

@@ -28,8 +28,9 @@ from quorepo import Client, errors
 from quorepo.rpc.edge.access import restrictions
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.request_context import RequestContext
+from quorepo.rpc.edge.writes.push_parts import PushParts
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.storage.errors import PermissionDenied, RepositoryNotFound
+from quorepo.storage.errors import PermissionDenied, RepositoryNotFound, Unavailable
 
 
 @pytest.fixture(scope="module")
@@ -158,6 +159,18 @@ def test_an_admin_whom_an_undeletion_excludes_can_retry_it(api, client, run, tea
     key = client.repositories.delete(app).repository_id
     command = "repo", "undelete", key, "--request-id", str(new_request_uuid())
     assert run(*command, token=lead.token) == run(*command, token=lead.token) != ""
+
+
+def test_a_failed_push_that_created_its_repository_does_not_say_that_nothing_was_changed(
+    api, client, app, member, monkeypatch
+):
+    client.repositories.delete(app)
+    failing = mock.AsyncMock(side_effect=Unavailable("a fault", unchanged=True))
+    monkeypatch.setattr(PushParts, "commit", failing)
+    _, said = push_tag(api, app, member.token)
+    assert client.repositories.get(app).path == app
+    assert "a fault" in said
+    assert "nothing was changed" not in said
 
 
 def test_a_push_starts_afresh_after_a_purge(api, client, app):

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -17,7 +18,10 @@ from support.raw_http import CAPABILITIES, ZERO, blob_entry, blob_id, commands, 
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import RequestExpired
+from quorepo.rpc.edge.writes.transactions import Transactions
 from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.storage.certainty import NOTHING_CHANGED
+from quorepo.storage.errors import StorageFull, Unavailable
 from quorepo.v1 import repository_pb2, transfer_pb2, transfer_pb2_grpc
 
 BLOB = b"content\n"
@@ -204,6 +208,26 @@ def test_a_certain_failure_in_the_middle_is_told_of_the_rest(
         core.has_leader = True
     assert [told[name] for name in TAGS[:3]] == ["ok"] * 3
     assert all(told[name].startswith("no leader") for name in TAGS[3:])
+
+
+@pytest.mark.parametrize("part", [1, 2])
+@pytest.mark.parametrize("error", [Unavailable, StorageFull])
+def test_the_report_says_that_nothing_was_changed_only_before_the_first_part(
+    api, path, before, part, error
+):
+    before(part, mock.Mock(side_effect=error("a fault", unchanged=True)))
+    lines = report(api, path, commands(*CREATE_ALL) + PACK)
+    assert "a fault" in lines[-1] or "unpacker error" in lines[-1]
+    assert (NOTHING_CHANGED in lines[0]) == (NOTHING_CHANGED in "".join(lines)) == (part == 1)
+
+
+def test_a_failed_retry_is_not_told_that_nothing_was_changed(api, path, monkeypatch):
+    request_id, body = str(new_request_uuid()), commands(*CREATE_ALL) + PACK
+    assert push(api, path, body, request_id) == dict.fromkeys(TAGS, "ok")
+
+    failing = mock.AsyncMock(side_effect=Unavailable("a fault", unchanged=True))
+    monkeypatch.setattr(Transactions, "stored_result", failing)
+    assert report(api, path, body, request_id)[0] == "unpack a fault"
 
 
 def test_a_repository_that_is_deleted_between_two_parts_does_not_come_back(
