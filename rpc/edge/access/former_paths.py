@@ -42,6 +42,11 @@ def served_at(directory: Directory, path: str) -> Resource | None:
         return None
 
 
+def served_resource(directory: Directory, path: str) -> Resource:
+    """Returns the resource whose rights decide a fetch at a normalized path, former or not."""
+    return served_at(directory, path) or directory.resource(path)
+
+
 def rename_notice(old: str, address: str, url_of: UrlOf) -> str:
     """Returns the warning that the repository `old` was renamed, for a git client that is served
     from the new path in `address`.

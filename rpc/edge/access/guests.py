@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from quorepo.rpc.edge.access.former_paths import served_at
+from quorepo.rpc.edge.access.former_paths import served_at, served_resource
 from quorepo.rpc.edge.access.grants import is_public, may
 from quorepo.rpc.edge.access.mirror_records import forge_authenticates
 from quorepo.rpc.edge.access.signed_tokens import AccessClaims
@@ -200,7 +200,7 @@ class _Guest:
                 return await self._guests.identify(self.credential, path)
             except Unauthenticated:  # the yes to an SSH login still opens what is public
                 directory = self._guests.directory
-                if not is_public(directory, served_at(directory, path) or directory.resource(path)):
+                if not is_public(directory, served_resource(directory, path)):
                     raise
         self._ask_if_due()
         if self._asking is not None:

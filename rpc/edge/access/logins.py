@@ -21,7 +21,7 @@ from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.edge.access.access_times import is_undeleted_since
 from quorepo.rpc.edge.access.bindings import bound_limit, claimed_label
 from quorepo.rpc.edge.access.credential_expiry import expires_soon, expiry_warning
-from quorepo.rpc.edge.access.former_paths import served_at
+from quorepo.rpc.edge.access.former_paths import served_resource
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, NoLoginCallback
 from quorepo.rpc.edge.access.issuer_keys import issuers_by_url
@@ -183,7 +183,7 @@ class Logins:
             return await self.by_header(authorization, repository)
         except NoLoginCallback:  # a guest must not be worse off for showing its token
             directory, path = self._directory, path_of(repository)
-            if not is_public(directory, served_at(directory, path) or directory.resource(path)):
+            if not is_public(directory, served_resource(directory, path)):
                 raise
             return ANONYMOUS
 

@@ -13,14 +13,12 @@ from functools import partial
 from typing import ClassVar
 
 from quorepo.rpc.edge.fetch.commands import Command
-from quorepo.rpc.edge.fetch.fetch_handler import Opener
 from quorepo.rpc.edge.fetch.parts import FetchDependencies
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
-from quorepo.storage.errors import RepositoryNotFound
 from quorepo.storage.git.protocol.fetch_request import (
     FetchRequest,
     LsRefsRequest,
@@ -124,7 +122,7 @@ class ServedRepository(abc.ABC):
         """Opens the repository after a read index, or without a majority if the client accepts."""
         parts = self._parts
         opener = parts.stale_reads.open if self._client.may_be_old else parts.reads.open_alone
-        return await self._open_following_rename(opener, address)
+        return await parts.guard.open_following_rename(opener, address)
 
     async def _open_moment(self) -> RepositoryView:
         """Opens the past state that the path names.
@@ -133,21 +131,7 @@ class ServedRepository(abc.ABC):
         removed the state's objects since its refs were listed.
         """
         opener = partial(self._parts.reads.open, consistency="local")
-        return await self._open_following_rename(opener, self._path)
-
-    async def _open_following_rename(self, opener: Opener, address: str) -> RepositoryView:
-        """Opens a repository, even if it was renamed after the request was authorized.
-
-        An SSH session may outlast a rename, and this node may learn of one only by this read.
-        """
-        try:
-            return await opener(address)
-        except RepositoryNotFound:
-            present = await self._parts.guard.follow(address)
-            # A cache's stored refs are not the forge's, and this request did not begin as its read.
-            if present is None or self._parts.reads.sources.is_partial(path_of(present)):
-                raise
-        return await opener(present)
+        return await self._parts.guard.open_following_rename(opener, self._path)
 
 
 def needs_deferred_read_index() -> bool:

@@ -20,7 +20,7 @@ from cryptography.fernet import InvalidToken
 
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.edge.access.access_changes import AccessChanges
-from quorepo.rpc.edge.access.former_paths import served_at
+from quorepo.rpc.edge.access.former_paths import served_resource
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, credential_of
 from quorepo.rpc.edge.access.logins import Logins
@@ -178,5 +178,5 @@ class TransferTokens:
 
     def _names(self, claims: _Claims, path: str) -> bool:
         """Whether a token is for this path, and for the repository that is served there."""
-        now = (served_at(self._directory, path) or self._directory.resource(path)).repository_id
+        now = served_resource(self._directory, path).repository_id
         return claims.path == path and claims.repository_id in ("", now)

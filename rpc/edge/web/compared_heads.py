@@ -46,16 +46,6 @@ def repository_prefix(head: bytes) -> bytes:
     return found[1] + b":" if (found := _ELSEWHERE.fullmatch(head)) else b""
 
 
-def with_head_at(path: str, text: bytes) -> bytes:
-    """Rewrites the compare page's `BASE...HEAD` as `BASE...PATH:REV`, so that its HEAD side is
-    looked up in the repository at `path`.
-    """
-    head = compared(text, b"")[1][1]
-    return (
-        text.removesuffix(head) + f"{path}:".encode() + head.removeprefix(repository_prefix(head))
-    )
-
-
 class Head(NamedTuple):
     """The resolved HEAD side of the compare page's `BASE...HEAD`: a commit and its repository."""
 
@@ -176,6 +166,6 @@ class ComparedHeads:
             return page.view, name
 
         path = normalize_path(found[1].decode("utf-8", "surrogateescape"))
-        await self.guard.authorize("read", path)
-        view = await self.stale_reads.open(path)
+        present = await self.guard.authorize_fetch(path)
+        view = await self.guard.open_following_rename(self.stale_reads.open, present)
         return self.visible_refs.shown_to(page.identity, view), found[2]

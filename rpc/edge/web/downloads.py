@@ -43,7 +43,7 @@ from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
 from quorepo.rpc.edge.web.locations import LocationResolver, TreeLocation, picture_type_of
 from quorepo.rpc.edge.web.merge_previews import DiffSides, MergePreviews
-from quorepo.rpc.edge.web.page import RepositoryPage, Route
+from quorepo.rpc.edge.web.page import RepositoryPage, Route, is_browser
 from quorepo.rpc.edge.web.result_cache import ResultCache
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import streams
@@ -185,8 +185,10 @@ class Downloads:
         """Serves a commit or a comparison as a `.patch` or `.diff` file."""
         view, api = page.view, self.api
         is_comparison, last = page.name == "compare", compared(page.rest, b"")[1][1]
-        # The branch `fix.patch` has pages too.
-        if await self.heads.is_ref(page, last) if is_comparison else is_ref(view, last):
+        # The branch `fix.patch` has pages too. A program would save that redirect as the patch.
+        if is_browser(page.request) and (
+            await self.heads.is_ref(page, last) if is_comparison else is_ref(view, last)
+        ):
             return page.redirect(f"{page.url(page.name, page.rest)}/{page.query_text}")
         _require_safe_stream(page)
 

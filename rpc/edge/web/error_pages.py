@@ -74,7 +74,7 @@ async def error_page(page: Page, error: QuorepoError) -> web.Response:
 def _still_open(page: Page, error: QuorepoError) -> RepositoryPage | None:
     """Returns the repository's page, unless the visitor has just lost access to it."""
     opened = page.opened
-    is_lost = opened and isinstance(error, RepositoryNotFound) and error.path == opened.path
+    is_lost = opened and isinstance(error, RepositoryNotFound) and error.path == opened.view.path
     return None if is_lost else opened
 
 

@@ -204,7 +204,7 @@ def _redirect_for_missing(history: History, root: TreeLocation, path: bytes) -> 
     location, rest = nearest.resolved(history, rest)
     if not rest:
         return location.url(page.name) + page.query_text
-    if page.param("nearest"):
+    if page.param("nearest") and page.name != "raw":
         entry = nearest.entry
         folder = entry.path if entry.type == TREE else posixpath.dirname(entry.path)
         return root.url("tree", folder, missing="1")

@@ -100,7 +100,7 @@ class Page:
 class RepositoryPage(Page):
     """An authorized request for a web page of one repository, below `PATH.git/`."""
 
-    path: str
+    path: str  # as the URL has it: for a download, maybe a former path
     view: RepositoryView  # without the refs that are hidden from the visitor
     name: str  # of the route
     rest: bytes  # what follows the name, without slashes at its ends

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from quorepo.rpc.edge.access.former_paths import served_resource
 from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
@@ -58,10 +59,8 @@ class RepositoryList:
         read.
         """
         await self._directory.confirm()
-        resources = (self._directory.resource(path), self._directory.renamed_from(path))
-        return any(
-            at and at.repository_id and self._guard.may(identity, "read", at) for at in resources
-        )
+        served = served_resource(self._directory, path)
+        return bool(served.repository_id) and self._guard.may(identity, "read", served)
 
     async def has_any(self, identity: Identity, folder: str) -> bool:
         """Returns whether the visitor may read a repository below the folder."""

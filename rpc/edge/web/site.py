@@ -11,9 +11,10 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.access.cookies import Cookies
@@ -26,6 +27,7 @@ from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Sources
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.reads.states import States
@@ -34,7 +36,6 @@ from quorepo.rpc.edge.request.http_keys import PAGE_HEADERS
 from quorepo.rpc.edge.request.read_slots import AnonymousSlotsFull, ReadSlots
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Resource
 from quorepo.rpc.edge.web.answers import add_headers, robots, static_file
-from quorepo.rpc.edge.web.compared_heads import with_head_at
 from quorepo.rpc.edge.web.error_pages import error_page
 from quorepo.rpc.edge.web.page import Page, RepositoryPage, Route, SiteRoute, is_browser, unquoted
 from quorepo.rpc.edge.web.repository_list import RepositoryList
@@ -42,7 +43,6 @@ from quorepo.rpc.edge.web.sign_in import SignIn
 from quorepo.rpc.edge.web.urls import Urls, unstripped_prefix
 from quorepo.rpc.edge.writes.repository_expiries import expiry_times_ms
 from quorepo.storage.errors import (
-    RENAMED_TO,
     InvalidArgument,
     NotFound,
     QuorepoError,
@@ -55,15 +55,19 @@ log = logging.getLogger(__name__)
 
 _Serve = Callable[[Page], Awaitable[web.StreamResponse]]
 _SHORT_LINKS_MAX = 16  # readings of one URL; each costs a lookup
+_REDIRECTS_MAX = 16  # that one download follows, through symbolic links and submodules
 
 
-class _ShortLink(NamedTuple):
-    """One reading of a URL as `PATH/NAME/REST`, which stands for `PATH.git/NAME/REST`."""
+class _Target(NamedTuple):
+    """The page of a repository that a URL names."""
 
     path: str
-    name: str
+    route: Route
     rest: bytes
-    is_file: bool
+
+    @property
+    def is_file(self) -> bool:
+        return self.route.is_file and bool(self.rest)
 
 
 class Site:
@@ -108,6 +112,7 @@ class Site:
         self._metrics = metrics
         self._advertise = advertise
         self._slots = slots
+        self.relay: Handler | None = None  # in a front: leaves a request to the edge
 
     @property
     def pattern(self) -> str:
@@ -128,24 +133,54 @@ class Site:
         if request.method not in ("GET", "HEAD"):
             return None
 
-        # A repository's pages are at `PATH.git/NAME/REST`. Its front page has no name and no rest.
-        before, separator, below = unquoted(raw).partition(b".git/")
-        asked = before.decode("utf-8", "surrogateescape").strip("/")
-        name, _, rest = below.partition(b"/")
-        route = self._route(name.decode("ascii", "replace"), rest) if separator else None
-        if route is not None and (name or not rest):
-            serve = partial(self._repository_page, route, asked, rest.strip(b"/"))
-            return await self._answer(request, route.name or "front", serve, is_file=route.is_file)
-
+        if target := self._target(raw):
+            response = await self._serve_target(request, target)
+            return await self._without_redirect(request, response) if target.is_file else response
         if site_page := self._site_page(url):
             return await self._answer(request, *site_page)
+
+        before, separator, below = unquoted(raw).partition(b".git/")
         if not separator:
-            return await self._serve_without_suffix(request, asked)
+            return await self._serve_without_suffix(request, _text(before))
 
         # The URL names no page of the repository. Only a browser gets a page that says so.
         if not is_browser(request):
             return None
-        return await self._answer(request, "other", self._past if name == b"at" else self._none)
+        is_past = below.partition(b"/")[0] == b"at"
+        return await self._answer(request, "other", self._past if is_past else self._none)
+
+    def _target(self, raw: str) -> _Target | None:
+        """Reads a URL's path as `PATH.git/NAME/REST`. The front page has no name and no rest."""
+        before, separator, below = unquoted(raw).partition(b".git/")
+        name, _, rest = below.partition(b"/")
+        route = self._route(name.decode("ascii", "replace"), rest) if separator else None
+        if route is None or (rest and not name):
+            return None
+        return _Target(_text(before), route, rest.strip(b"/"))
+
+    async def _serve_target(self, request: web.Request, target: _Target) -> web.StreamResponse:
+        route, serve = target.route, partial(self._repository_page, *target)
+        return await self._answer(request, route.name or "front", serve, is_file=route.is_file)
+
+    async def _without_redirect(
+        self, request: web.Request, response: web.StreamResponse
+    ) -> web.StreamResponse:
+        """Replaces a redirect to a download with that download, which is authorized like any other.
+
+        `curl -f` would save the redirect as an empty file, and succeed.
+        """
+        prefix = urlsplit(self._advertise.public_url).path
+        for _ in range(_REDIRECTS_MAX):
+            location = response.headers.get("Location", "").partition("?")[0]
+            target = self._target(location.removeprefix(prefix))
+            if not (target and target.route.is_file):
+                return response
+
+            if self.relay is not None:  # the link may lead to a repository that no front serves
+                del request[PAGE_HEADERS]
+                return await self.relay(request)
+            response = await self._serve_target(request, target)
+        return await self._answer(request, "other", self._none)
 
     def _site_page(self, url: str) -> tuple[str, _Serve] | None:
         """Returns the name and handler of a page or static file that belongs to no repository."""
@@ -168,13 +203,15 @@ class Site:
 
         # Programs that probe a server get a 404 and no challenge, but a download needs one.
         is_meant = is_browser(request) or any(link.is_file for link in links)
-        return response if is_meant or response.status not in (400, 401, 404) else None
+        if not is_meant and response.status in (400, 401, 404):
+            return None
+        return await self._without_redirect(request, response)
 
     def _route(self, name: str, rest: bytes) -> Route | None:
         variant = self._variants.get(name)
         return variant if variant and rest.endswith(variant.endings) else self._routes.get(name)
 
-    def _short_links(self, asked: str) -> list[_ShortLink]:
+    def _short_links(self, asked: str) -> list[_Target]:
         """Returns each way to read a URL without `.git` as a repository and one of its pages."""
         parts = asked.split("/")
         places = [at for at, part in enumerate(parts) if at and part and part in self._routes]
@@ -183,7 +220,7 @@ class Site:
             rest = "/".join(parts[at + 1 :]).encode("utf-8", "surrogateescape")
             route = self._route(parts[at], rest)
             if route and (path := _valid_path("/".join(parts[:at]))):
-                links.append(_ShortLink(path, route.name, rest, route.is_file and bool(rest)))
+                links.append(_Target(path, route, rest))
         return links
 
     def repository_of(self, request: web.Request) -> str:
@@ -191,7 +228,7 @@ class Site:
         InvalidArgument.
         """
         before = unquoted(self._raw_path(request)).partition(b".git/")[0]
-        return normalize_path(before.decode("utf-8", "surrogateescape").strip("/"))
+        return normalize_path(_text(before))
 
     def _raw_path(self, request: web.Request) -> str:
         prefix = unstripped_prefix(request, self._advertise.public_url)
@@ -264,33 +301,30 @@ class Site:
         return contextlib.nullcontext() if page.identity.user else self._slots.take("pages")
 
     async def _repository_page(
-        self, route: Route, asked: str, rest: bytes, page: Page
+        self, asked: str, route: Route, rest: bytes, page: Page
     ) -> web.StreamResponse:
         path = normalize_path(asked)
         download = "raw" if route.endings else route.name  # "commit" would read like a change
-        try:
-            async with self._request_context(page, download if route.is_file else "page", path):
-                await self._guard.authorize("read", path)
-                if route.right != "read":
-                    await self._guard.authorize(route.right, path)
-                if route.is_file:
-                    await self._sources.refresh_revision(path, rest)
-                async with contextlib.nullcontext() if route.is_file else self._share(page):
-                    page.opened = await self._opened(page, path, route.name, rest)
-                    return await route.handler(page.opened)
-        except RepositoryNotFound as error:
-            renamed = error.metadata.get(RENAMED_TO)
-            if renamed and error.path == path:
-                url = page.urls.repository(renamed, route.name, rest)
-            elif renamed and route.name == "compare":
-                url = page.urls.repository(path, route.name, with_head_at(renamed, rest))
-            else:
-                raise
-            return page.redirect(url + page.query_text)
+        async with self._request_context(page, download if route.is_file else "page", path):
+            present = await self._guard.authorize_fetch(path)
+            if route.is_file:
+                await self._sources.refresh_revision(present, rest)
 
-    async def _opened(self, page: Page, path: str, name: str, rest: bytes) -> RepositoryPage:
-        view = await self._stale_reads.open(path)
-        resource = Resource(path, view.repository_id)
+            async with contextlib.nullcontext() if route.is_file else self._share(page):
+                view = await self._guard.open_following_rename(self._stale_reads.open, present)
+                if view.path != path and not route.is_file:
+                    url = page.urls.repository(view.path, route.name, rest)
+                    return page.redirect(url + page.query_text)
+                if route.right != "read":
+                    await self._guard.authorize(route.right, view.path)
+
+                page.opened = await self._opened(page, path, view, route.name, rest)
+                return await route.handler(page.opened)
+
+    async def _opened(
+        self, page: Page, path: str, view: RepositoryView, name: str, rest: bytes
+    ) -> RepositoryPage:
+        resource = Resource(view.path, view.repository_id)
         ends_ms = await expiry_times_ms(self._states, [view.repository_id])
         return RepositoryPage(
             page.request,
@@ -335,9 +369,7 @@ class Site:
                 next_step="use this URL with `git clone`",
             )
 
-    async def _path_alone(
-        self, asked: str, links: list[_ShortLink], page: Page
-    ) -> web.StreamResponse:
+    async def _path_alone(self, asked: str, links: list[_Target], page: Page) -> web.StreamResponse:
         """Serves a bare path: `/`, a folder of repositories, a repository, or else one of `links`.
 
         If the path is both a folder and a repository, a trailing slash means the folder.
@@ -360,7 +392,7 @@ class Site:
                 return await self._list.page(page, f"{path}/")
             return front if is_repository else await self._follow(links, page, path)
 
-    async def _follow(self, links: list[_ShortLink], page: Page, path: str = "") -> web.Response:
+    async def _follow(self, links: list[_Target], page: Page, path: str = "") -> web.Response:
         """Redirects to the only link whose repository the visitor may read."""
         identity = page.identity
         found = [one for one in links if await self._list.leads_to_repository(identity, one.path)]
@@ -373,12 +405,16 @@ class Site:
                 f"this URL fits the repositories {link.path!r} and {others[0].path!r}",
                 next_step="add .git to the repository's path",
             )
-        url = page.urls.repository(link.path, link.name, link.rest)
+        url = page.urls.repository(link.path, link.route.name, link.rest)
         return page.redirect(url + page.query_text)
 
 
 async def _without_slash(name: str, page: Page) -> web.StreamResponse:
     return page.redirect(page.urls.site(name) + page.query_text)
+
+
+def _text(path: bytes) -> str:
+    return path.decode("utf-8", "surrogateescape").strip("/")
 
 
 def _valid_path(asked: str) -> str:

@@ -101,15 +101,16 @@ class Front:
         lfs = lfs_handlers(config, base, replica, access, self.lfs)
         application = http_application(config, base, [])
 
+        relay = Relay(runtime_dir, base.metrics)
         routes = []
         if site is not None:
+            site.relay = relay.serve
             routes.append(web.get(site.pattern, git.other))
             application.on_response_prepare.append(site.on_prepare)
         routes += git.read_routes()
         routes += [route for route in lfs.routes() if route.method == "GET"]
         routes += connect_routes(self.methods if config.api.over_http else None)
 
-        relay = Relay(runtime_dir, base.metrics)
         routing = HttpRouting(
             access.cookies,
             self.handover,

@@ -373,13 +373,32 @@ def test_paths_lead_through_submodules_and_symbolic_links(api, get, commits, wor
     work.git("push", api.under_test.url(path), "main")
     root = f"/{path}.git/"
     for name in ("near", "whole", "one", "in"):
-        assert arrival(get, f"{root}raw/main/{name}/app.py").text == FILES["app.py"]
+        assert get(f"{root}raw/main/{name}/app.py").text == FILES["app.py"]
     assert 'class="marked"' in arrival(get, f"{root}blob/main/near/app.py?lines=1-2").text
     assert "https://example.org/lib" in get(root).links()
     there = f"https://git.example.org/team/lib/tree/{commits[0]}/a"
     assert there in arrival(get, f"{root}blob/main/ssh/a").links()
-    for missing in ("blob/main/loop/a", "blob/main/one/a", "raw/main/far/a"):
+    for missing in (
+        "blob/main/loop/a",
+        "blob/main/one/a",
+        "raw/main/far/a",
+        "raw/main/a?nearest=1",
+    ):
         assert get(root + missing).status == 404
+
+
+def test_a_raw_file_in_a_submodule_needs_the_right_to_read_that(api, commits, work, path):
+    (work.path / "shop").mkdir()
+    work.git("update-index", "--add", "--cacheinfo", f"160000,{commits[0]},shop")
+    url = f"http://{api.under_test.address}/team/shop"
+    work.commit("one", {".gitmodules": f'[submodule "shop"]\npath = shop\nurl = {url}\n'})
+    work.git("push", api.under_test.url(path), "main")
+    reader = add_user(api, "read", path)
+    browser = Browser(api.under_test.address).sign_in(reader.token)
+
+    assert browser.get(f"/{path}.git/raw/main/shop/app.py").status == 404
+    grant(api, reader.user, "read", "team/shop")
+    assert browser.get(f"/{path}.git/raw/main/shop/app.py").text == FILES["app.py"]
 
 
 def test_only_a_picture_is_served_in_place_of_its_symbolic_link(api, get, work, path):
@@ -388,7 +407,7 @@ def test_only_a_picture_is_served_in_place_of_its_symbolic_link(api, get, work, 
         os.symlink(target, work.path / name)
     work.commit("one", {"art/a.png": PICTURE})
     work.git("push", api.under_test.url(path), "main")
-    assert arrival(get, f"/{path}.git/raw/main/logo.png").body == PICTURE
+    assert get(f"/{path}.git/raw/main/logo.png").body == PICTURE
     assert {name: get(f"/{path}.git/raw/main/{name}").text for name in kept} == kept
 
 

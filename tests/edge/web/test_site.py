@@ -126,14 +126,27 @@ def test_the_path_and_the_clone_url_lead_to_the_repository(api, outsider, public
 
 
 def test_a_link_without_dot_git_redirects_unless_it_is_ambiguous(api, outsider, admin, public):
-    for below in ("archive/v1.zip", "raw/main/blob/a%20%FF?lfs=false", "blob/main/.x", "tags"):
+    for below in ("commit/v1", "blob/main/raw/a%20%FF?lines=1", "blob/main/.x", "tags"):
         moved = outsider.get(f"/{public}/{below}", CURL)
         assert moved.headers["Location"] == f"/{public}.git/{below}"
     create(api, f"{public}/raw/main")
     target = f"/{public}/raw/main/blob/a"
     assert "add .git" in admin.get(target, CURL).text
-    assert outsider.get(target).status == 303  # the hidden repository changes nothing
+    # The hidden repository changes nothing.
+    assert (
+        outsider.get(target, CURL).text == outsider.get(f"/{public}.git/raw/main/blob/a", CURL).text
+    )
     assert admin.get(f"/{public}/raw/main").headers["Location"] == f"/{public}/raw/main.git/"
+
+
+def test_a_download_without_dot_git_is_served_in_place(api, outsider, work, public):
+    work.commit("first", {"a b.svg": "<svg/>"})
+    work.git("push", api.under_test.url(public), "main", "main:main.patch")
+    for below in ("raw/main/a%20b.svg?download=1", "archive/main.tar", "commit/main.patch"):
+        short, full = (outsider.get(f"/{public}{end}/{below}", CURL) for end in ("", ".git"))
+        assert (short.status, short.body) == (200, full.body)
+        for header in ("Content-Security-Policy", "Content-Disposition", "Vary"):
+            assert short.headers.get_all(header) == full.headers.get_all(header)
 
 
 @pytest.mark.parametrize("below", [".git/raw/main/f", "/archive/main.zip", "/commit/main.patch"])
