@@ -67,6 +67,17 @@ class FenceRecord:
             return False
         return found is not None and not found.is_encrypted
 
+    @staticmethod
+    def archive_locations(data_dir: Path) -> set[str]:
+        """Returns every location at which this node has seen its cluster's archive, even if the
+        node had another cluster id then.
+        """
+        try:
+            stored = decode_checked((data_dir / _FILE).read_bytes())
+            return {stored["location"], *stored.get("locations", ())} - {""}
+        except OSError, ValueError, KeyError, TypeError:  # `read` reports all but an absence
+            return set()
+
     @classmethod
     def _load(cls, data_dir: Path) -> FenceRecord | None:
         try:
@@ -84,4 +95,5 @@ class FenceRecord:
 
     def save(self, data_dir: Path) -> None:
         """Writes this record durably to `standing.json` in the data directory."""
-        write_durably(data_dir / _FILE, encode_checked(dataclasses.asdict(self)))
+        stored = dataclasses.asdict(self) | {"locations": sorted(self.archive_locations(data_dir))}
+        write_durably(data_dir / _FILE, encode_checked(stored))

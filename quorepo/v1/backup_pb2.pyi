@@ -60,7 +60,7 @@ class BackupNowRequest(_message.Message):
 
     BASE_FIELD_NUMBER: _builtins.int
     base: _builtins.bool
-    """also write a new base of every group"""
+    """also write a new base of every group, and begin the archive again if its folder is empty"""
     def __init__(
         self,
         *,

@@ -33,6 +33,7 @@ def _run() -> int:
     from quorepo.cluster import core
     from quorepo.cluster.backup.archive.core_feed import FeedSettings
     from quorepo.cluster.backup.archive.store_url import StoreUrl
+    from quorepo.cluster.backup.fence_record import FenceRecord
     from quorepo.cluster.core_settings import CoreSettings
     from quorepo.cluster.members.admission import AuthorityFiles
     from quorepo.cluster.packs.sweep import Retention
@@ -48,6 +49,7 @@ def _run() -> int:
     freeze_imports()
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
     url = config.backup.url and StoreUrl.parse(config.backup.url).location
+    had_archive = url in FenceRecord.archive_locations(config.node.data_dir)
     files = tls_files(config)
     return core.run(
         CoreSettings(
@@ -67,7 +69,7 @@ def _run() -> int:
             ssh_address=config.advertise.ssh_address,
             version=__version__,
             raft=config.raft,
-            backup=FeedSettings(url, config.backup.journal_bytes_max) if url else None,
+            backup=FeedSettings(url, config.backup.journal_bytes_max, had_archive) if url else None,
             tier_stores=_tier_stores(config),
             tier_url=config.tier.url and StoreUrl.parse(config.tier.url).location,
             free_bytes_min=config.tier.free_bytes_min,

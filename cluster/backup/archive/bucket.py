@@ -31,6 +31,7 @@ from obstore.exceptions import (
 from obstore.store import LocalStore, ObjectStore, S3Store, from_url
 
 from quorepo.cluster.backup.archive.faults import (
+    ArchiveGone,
     ArchiveRefused,
     ArchiveUnavailable,
     ArchiveUnusable,
@@ -38,6 +39,7 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.storage.disk.layout import fsync_dir, fsync_file
 from quorepo.storage.disk.ownership import owner_of_new_files, user_name
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.failpoints import failpoint
 
 if TYPE_CHECKING:
@@ -277,6 +279,13 @@ class Bucket:
             with self._doing("write to"):
                 self._folder.check_writer()
 
+    def begin_again(self) -> None:
+        """Accepts the store's folder as it is now, even if it is empty, and makes a missing one."""
+        if root := self.url.folder:
+            with self._doing("open"):
+                root.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._folder = SharedFolder(root)
+
     def check_conditional_writes(self) -> None:
         """Raises ArchiveUnusable for a store that would let two writers create one name."""
         # The contents differ, or a retry of the second write would take the first for its own.
@@ -409,6 +418,7 @@ class Bucket:
             obstore.put(self._store, temporary, data, use_multipart=False)
             (root / temporary).chmod(0o600)
             fsync_file(root / temporary)
+            self._folder.check_writer()  # one object would make a bare mount point look used
             obstore.rename(self._store, temporary, name, overwrite=overwrite)
         finally:
             (root / temporary).unlink(missing_ok=True)
@@ -519,13 +529,17 @@ def _unless_absent() -> Iterator[None]:
 class SharedFolder:
     """Guards writes to a store that is a folder shared by the nodes.
 
-    It checks that the folder is still mounted, and that the nodes' user could read a file that this
-    process creates.
+    It checks that the folder is still mounted, that an archive which it has seen is still there,
+    and that the nodes' user could read a file that this process creates.
     """
 
     def __init__(self, root: Path) -> None:
         self.root, real = root, root.resolve(strict=True)
         self._mount = next(filter(os.path.ismount, (real, *real.parents)))
+        self._had_archive = self._has_archive()
+
+    def _has_archive(self) -> bool:
+        return exists(self.root / "timelines") or exists(self.root / "log")
 
     def check_writer(self) -> None:
         """Raises ArchiveRefused or OSError if the nodes could not read what this process writes to
@@ -535,12 +549,18 @@ class SharedFolder:
         if sys.platform == "win32":
             why = "Windows can neither sync a folder nor give files to the nodes' user"
             raise ArchiveRefused(attempt, why, "run the command on a node")
+
+        if self._has_archive():
+            self._had_archive = True
+        elif self._had_archive and not self._has_archive():  # a thread may have just begun it
+            raise ArchiveGone(self.root.as_uri())
         if not os.path.ismount(self._mount):
             raise ArchiveRefused(attempt, "the folder is no longer mounted", "mount it again")
         # obstore would create a root that has vanished, open to all users and on the wrong disk.
         self.root.stat()
+
         firsts = (self.root / name for name in ("timelines", "tier"))  # of an archive, of a tier
-        if (first := next(filter(Path.exists, firsts), None)) is None:
+        if (first := next(filter(exists, firsts), None)) is None:
             return  # a new store
         owner = first.stat().st_uid
         if owner != os.geteuid() and owner != owner_of_new_files(self.root):

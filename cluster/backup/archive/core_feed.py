@@ -59,6 +59,7 @@ class FeedSettings:
 
     url: str
     journal_bytes_max: int
+    had_archive: bool = False  # this node has seen its cluster's archive at `url`
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,7 +94,9 @@ class ArchiveFeed:
         self._settings, self._host, self._space = settings, host, space
         self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
         self._backlogs = {group: _Backlog(now_ms()) for group in groups}
+        self._file: SavedProgress | None = None
         self._saved: dict[int, GroupProgress] = {}
+        self._saving = asyncio.Lock()
         self._requests: dict[bytes, tuple[archiver_pb2.BackupWish, float]] = {}
         self._news = asyncio.Event()
         self._called_at = time.monotonic()
@@ -102,9 +105,11 @@ class ArchiveFeed:
         """Measures each group's backlog of unarchived entries at intervals, until cancelled."""
         file = SavedProgress(data_dir, self._known.url, self._known.cluster_id)
         self._saved = await asyncio.to_thread(file.read)
+        self._file = file
         while True:
             await self._measure()
-            await self._save(file)
+            async with self._saving:
+                await self._save(file)
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _save(self, file: SavedProgress) -> None:
@@ -154,6 +159,7 @@ class ArchiveFeed:
         view = archiver_pb2.CoreBackup(
             silent_ms=int((now - self._called_at) * 1000),
             requests=[request for request, _ in self._requests.values()],
+            had_archive=self._settings.had_archive or bool(self._saved),
         )
         view.MergeFrom(self._known)
         if (held_s := self._sweep_held_s()) and (held_s > _SWEEP_PATIENCE_S or self._space.low()):
@@ -248,6 +254,11 @@ class ArchiveFeed:
         if report.HasField("survey"):
             known.survey.CopyFrom(report.survey)
         await self._measure()
+
+        # The archiver waits for this, so a node remembers a new archive before any backup succeeds.
+        if self._file and not self._saved:
+            async with self._saving:
+                await self._save(self._file)
 
     async def read(
         self, request: archiver_pb2.ReadAppliedRequest

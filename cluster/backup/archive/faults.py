@@ -25,6 +25,21 @@ class ArchiveRefused(ArchiveUnavailable):
         self.cause = cause
 
 
+class ArchiveGone(ArchiveRefused):
+    """Raised when a folder that has held the archive is empty or missing.
+
+    A missing mount looks the same as a lost archive, so only an operator can tell them apart.
+    """
+
+    def __init__(self, location: str) -> None:
+        super().__init__(
+            f"cannot write to {location}",
+            "the archive's folder is empty or missing, so it is probably not mounted",
+            "mount the folder of backup.url on that machine; only if the archive is permanently "
+            "lost, begin it again with quorepo backup now --base",
+        )
+
+
 class TierFails(Unavailable):
     """Raised when the backup cannot read an evicted file from the tier (the store for cold packs).
 

@@ -3,7 +3,7 @@ knows it after a restart.
 
 A core learns the progress from an archiver, which reads it from the store. If all nodes restart
 during an outage, only this file shows that the journal has dropped entries that the archive lacks.
-It serves reports alone: the journal and the archiver never rely on it.
+It also shows that the URL has held an archive. The journal and the uploads never rely on it.
 """
 
 from __future__ import annotations

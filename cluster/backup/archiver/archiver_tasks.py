@@ -16,6 +16,7 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.bases import OpenTier
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
+    ArchiveGone,
     ArchiveRefused,
     ArchiveUnavailable,
     ArchiveUnusable,
@@ -24,14 +25,16 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.maintenance.trial_report import last_verification
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost, StoredFilesLost
-from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline, had_archive
 from quorepo.cluster.backup.archiver.repeated_tasks import RepeatedTasks
 from quorepo.cluster.backup.archiver.store_probe import StoreProbe
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState
 
 _TICK_S_MIN, _TICK_S_MAX = 0.05, 1.0
@@ -106,15 +109,24 @@ class Archiver:
     def _own_timeline(self) -> OwnTimeline:
         with self._opening:
             if self._timeline is None:
-                archive = Archive.open(self._config.url, self._config.key_file, create=True)
                 self._timeline = OwnTimeline(
-                    archive,
+                    self._open_archive(),
                     self._node,
                     self.view.cluster_id,
                     self._groups,
                     allow_unencrypted=self._allow_unencrypted,
+                    requests=lambda: self.view.requests,
                 )
             return self._timeline
+
+    def _open_archive(self) -> Archive:
+        """Opens the archive. It makes a missing folder only for a new archive, or on request."""
+        url = StoreUrl.parse(self._config.url)
+        is_missing = url.folder is not None and not exists(url.folder, on_error=True)
+        is_confirmed = any(request.base for request in self.view.requests)
+        if is_missing and not is_confirmed and had_archive(self._node):
+            raise ArchiveGone(url.location)
+        return Archive.open(self._config.url, self._config.key_file, create=is_missing)
 
     def _ask_core(self, timeout_s: float) -> archiver_pb2.CoreBackup:
         while True:
@@ -179,7 +191,8 @@ class Archiver:
         if archive.read(base_name) is None and not any(later):
             raise ArchiveDamaged(
                 "this node does not see what the leader has archived",
-                next_step="all nodes must share the folder or bucket of backup.url",
+                next_step="check that the folder is mounted; all nodes must share the folder or "
+                "bucket of backup.url",
             )
         self._shared[group] = base_name, time.monotonic()
 
@@ -217,7 +230,10 @@ class Archiver:
         problem = _problem_of(error, self.view.url)
         if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
             problem.refused.extend(
-                request.id for request in self.view.requests if request.id in triggers
+                request.id
+                for request in self.view.requests
+                # Another task is about to begin the archive again for such a request.
+                if request.id in triggers and not (request.base and isinstance(error, ArchiveGone))
             )
         return problem
 

@@ -139,6 +139,7 @@ class LogUpload:
         self._chain = chain
 
     def _find_end(self) -> Chain:
+        self.log.archive.bucket.check_writer()  # a bare mount point must not pass for an empty log
         chain = Chain(self.log, self.places)
         base_index = max((stamp.log_index for stamp in self.log.bases()), default=0)
         recorded_index = max(

@@ -5,16 +5,16 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.core_feed import now_ms
-from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveGone, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, current_timeline
-from quorepo.internal.v1 import archive_pb2
+from quorepo.internal.v1 import archive_pb2, archiver_pb2
 
 
 class OwnTimeline:
@@ -31,10 +31,14 @@ class OwnTimeline:
         groups: Sequence[int],
         *,
         allow_unencrypted: bool = False,
+        requests: Callable[[], Sequence[archiver_pb2.BackupWish]] = tuple,
     ) -> None:
+        """`requests` returns the open backup requests."""
         self.archive, self.node = archive, node
         self._cluster_id, self._groups = cluster_id, groups
         self._allow_unencrypted = allow_unencrypted
+        self._requests = requests
+        self._spent: set[bytes] = set()  # the ids of base requests that have met an archive
         self._owned: archive_pb2.Timeline | None = None
         self._lock = threading.Lock()
 
@@ -43,9 +47,14 @@ class OwnTimeline:
         is missing.
 
         Raises ArchiveUnusable for a foreign archive or a missing key, without writing, and for a
-        store without conditional writes.
+        store without conditional writes. Raises ArchiveGone for a folder that has lost the archive,
+        unless a request for a base confirms that.
         """
         with self._lock:
+            # A request confirms nothing if the mount vanishes while its base is being written.
+            asked = {request.id for request in self._requests() if request.base}
+            is_confirmed = not asked <= self._spent
+
             self.archive.refuse_tier()
             wanted, former_id = (self._owned, "") if self._owned else self._of_state()
             try:
@@ -55,7 +64,7 @@ class OwnTimeline:
                     raise _foreign(f"{fault}, and its log is not this cluster's") from fault
                 found, wanted.begun_ms = wanted, 0
             if found is None:
-                self._check_claim(wanted, former_id)
+                self._check_claim(wanted, former_id, is_confirmed=is_confirmed)
                 claim(self.archive, wanted)
                 found = read_timeline(self.archive, wanted.number) or wanted  # a peer may be first
             if found.cluster_id != self._cluster_id:
@@ -63,6 +72,7 @@ class OwnTimeline:
             if not self._owned:
                 self.archive.bucket.check_conditional_writes()
             self._owned = found
+            self._spent |= asked
             return found
 
     def _of_state(self) -> tuple[archive_pb2.Timeline, str]:
@@ -85,11 +95,21 @@ class OwnTimeline:
         )
         return record, former_id if cause in ("recover", "promote") else ""
 
-    def _check_claim(self, wanted: archive_pb2.Timeline, former_id: str) -> None:
+    def _check_claim(
+        self, wanted: archive_pb2.Timeline, former_id: str, *, is_confirmed: bool
+    ) -> None:
+        bucket = self.archive.bucket
+        # This comes before the listing, because a peer may be beginning the archive right now.
+        is_known_folder = bucket.url.folder and (self._owned or had_archive(self.node))
         numbers = timeline_numbers(self.archive)
         if not numbers:
+            if is_known_folder and not is_confirmed:
+                raise ArchiveGone(bucket.url.location)
             self._check_key()
+            if is_confirmed:
+                bucket.begin_again()
             return
+
         newest = read_timeline(self.archive, numbers[-1])
         if newest and newest.cluster_id == self._cluster_id:
             return  # a peer has just claimed it
@@ -125,6 +145,18 @@ class OwnTimeline:
                     if own and (own[0].term, own[0].time_ms) == (last.term, last.time_ms):
                         return True
         return False
+
+
+def had_archive(node: OwnNode) -> bool:
+    """Returns whether this node or a peer knows that backup.url has held this cluster's archive."""
+    status = node.status(with_peers=True)
+    reports = (status.backup, *(view.backup for view in status.views))
+    return any(
+        # Nodes of 0.15.0 report only the progress.
+        report.had_archive or any(group.progress.index for group in report.groups.values())
+        for report in reports
+        if report.url == status.backup.url
+    )
 
 
 def _newest_row(state: sqlite3.Connection) -> tuple[int, int, str, str]:

@@ -24,6 +24,7 @@ from quorepo.cluster.backup.archive.archive import parallel_map
 from quorepo.cluster.backup.archive.bases import ArchiveListing
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.restore.former_safeguards import laxer_settings, refuse_laxer
@@ -252,7 +253,9 @@ class _Run:
         disk = self._settings.disk
         founding = disk.bootstrap(cluster_id)
         is_encrypted = bool(self.wanted.archive.sealer.key_id)
-        FenceRecord(cluster_id, is_encrypted=is_encrypted).save(disk.data_dir)
+        url = self._settings.backup_url
+        location = url and StoreUrl.parse(url).location
+        FenceRecord(cluster_id, location, is_encrypted=is_encrypted).save(disk.data_dir)
         for group, rebuilt in plan.groups.items():
             absent = {*self.lost, *plan.stored[group]}
             merge_smallest_packs(rebuilt.state, self._scratch(group), self._settings.limits, absent)

@@ -371,6 +371,7 @@ class CoreBackup(_message.Message):
     KEY_ID_FIELD_NUMBER: _builtins.int
     SWEEP_HELD_MS_FIELD_NUMBER: _builtins.int
     PROBE_FIELD_NUMBER: _builtins.int
+    HAD_ARCHIVE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """without options"""
     cluster_id: _builtins.str
@@ -383,6 +384,8 @@ class CoreBackup(_message.Message):
     key_id: _builtins.str
     sweep_held_ms: _builtins.int
     """by a base, if that is long or the disk is short; else 0"""
+    had_archive: _builtins.bool
+    """the node's disk records that `url` has held this cluster's archive"""
     @_builtins.property
     def groups(self) -> _containers.MessageMap[_builtins.int, Global___CoreBackupGroup]: ...
     @_builtins.property
@@ -411,10 +414,11 @@ class CoreBackup(_message.Message):
         key_id: _builtins.str = ...,
         sweep_held_ms: _builtins.int = ...,
         probe: Global___StoreProbe | None = ...,
+        had_archive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["probe", b"probe", "survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "probe", b"probe", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "sweep_held_ms", b"sweep_held_ms", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "had_archive", b"had_archive", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "probe", b"probe", "problems", b"problems", "requests", b"requests", "silent_ms", b"silent_ms", "survey", b"survey", "sweep_held_ms", b"sweep_held_ms", "url", b"url", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,7 +16,12 @@ _WAIT_S = 600.0
 
 
 @click.command("now")
-@click.option("--base", is_flag=True, help="Also write a new base, which makes a restore faster.")
+@click.option(
+    "--base",
+    is_flag=True,
+    help="Also write a new base, which makes a restore faster. If the archive's folder is empty, "
+    "begin the archive again there, so check the mounts first.",
+)
 @common_options
 def command(settings: Settings, base: bool) -> None:
     """Waits until all changes acknowledged so far can be restored from the archive.

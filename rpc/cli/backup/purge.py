@@ -155,6 +155,7 @@ def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
     with api_client(settings) as client, contextlib.suppress(errors.NotFound):
         client.repositories.purge(repository_id)
     with _reporting_incomplete_purge(repository_id), api_client(settings) as client:
+        client.backup.now(timeout_s=_WAIT_S)  # it refuses an emptied folder, which a base confirms
         client.backup.now(base=True, timeout_s=_WAIT_S)
         print_tier_copies(client)
 

@@ -14,7 +14,7 @@ from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.generations import create_first, state_path
 from quorepo.cluster.state.machine.export import export_lines
-from quorepo.internal.v1 import archiver_pb2, log_pb2
+from quorepo.internal.v1 import archiver_pb2, core_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_name, store_lfs_files
@@ -31,6 +31,10 @@ class Node(OwnNode):
         machine.connection.close()
         machine.connection = connect_writer(state_path(self.layout, create_first(self.layout, 1)))
         self.machine, self.archive, self.first_index = machine, archive, 1
+        self.reported = core_pb2.CoreStatus()
+
+    def status(self, *, with_peers=False):
+        return self.reported
 
     def read_index(self, group):
         return len(self.machine.log.entries)

@@ -167,16 +167,16 @@ def test_an_archiver_that_is_killed_at_any_failpoint_loses_nothing(tmp_path):
         demo.cli("backup", "verify", "--all")
 
 
-def test_only_the_first_archive_needs_a_key_or_consent(tmp_path):
+def test_only_a_first_archive_without_a_key_and_an_emptied_folder_need_consent(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     options = f"--set=backup.url={first.as_uri()}", "--set=backup.allow_unencrypted=false"
     with Demo(tmp_path / "demo", *options, nodes=1) as demo:
 
-        def back_up_with(**environment):
+        def back_up_with(*, check=True, **environment):
             demo.kill("n1")
             demo.restart("n1", **environment)
             demo.wait_until_serving("n1")
-            demo.cli("backup", "now")
+            return demo.cli("backup", "now", check=check)
 
         assert "needs a key" in demo.cli("backup", "now", check=False).stderr
         assert "backup.allow_unencrypted" in demo.cli("cluster", "health", check=False).stdout
@@ -186,3 +186,12 @@ def test_only_the_first_archive_needs_a_key_or_consent(tmp_path):
         eventually((demo.nodes["n1"].data_dir / "standing.json").exists)
         back_up_with(QUOREPO_BACKUP__URL=second.as_uri())
         assert (second / "timelines").exists()
+
+        first.rename(tmp_path / "unmounted")
+        first.mkdir()
+        assert "not mounted" in " ".join(back_up_with(check=False).stderr.split())
+        health = demo.cli("cluster", "health", "-o", "json", check=False).stdout
+        assert "backup_failing" in health
+        assert not list(first.iterdir())
+        demo.cli("backup", "now", "--base")
+        assert (first / "timelines").exists()

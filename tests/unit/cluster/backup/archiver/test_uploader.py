@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from support.backup.archives import flip_byte
 from support.backup.played_core import Node, back_up
+from support.backup.s3_servers import fake_s3
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import REPOSITORY, Machine, pruning
 
@@ -74,7 +75,7 @@ def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
 
     for allowed in itertools.count():  # noqa: B007 - `hit` reads it
         shutil.rmtree(root)
-        root.mkdir()
+        node.archive.bucket.begin_again()
         passed.clear()
         led = None
         try:
@@ -124,9 +125,19 @@ def test_two_uploaders_write_one_log(node, log):
     node.check_restores()
 
 
+@pytest.fixture
+def in_bucket(node, root, monkeypatch):
+    """Moves the node's archive into a bucket, whose objects are the files in `root`."""
+    with fake_s3(root, monkeypatch) as store:
+        node.archive = Archive.open(store.url)
+        yield
+
+
 @pytest.mark.parametrize("kind", ["segments", "packs", "lfs", "bases", "states", "timelines", "*"])
 @pytest.mark.parametrize("leader", ["same", "lists", "next"])
-def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monkeypatch):
+def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monkeypatch, request):
+    if kind == "*":
+        request.getfixturevalue("in_bucket")
     if leader == "lists":
         monkeypatch.setattr(needed_objects, "_SINGLE_LOOKUPS_MAX", 0)
     led = back_up(node.lead())
@@ -142,7 +153,9 @@ def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monke
 
 @pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "*"])
 @pytest.mark.parametrize("looks", ["at all", "at a sample"])
-def test_an_archive_that_is_emptied_gets_a_base_by_itself(node, root, kind, looks, monkeypatch):
+def test_a_store_that_loses_objects_gets_a_base(node, root, kind, looks, monkeypatch, request):
+    if kind == "*":
+        request.getfixturevalue("in_bucket")
     pause_s = 0 if looks == "at all" else 3600
     monkeypatch.setattr(needed_objects, "_PAUSE_PER_LOOKUP_S", pause_s)
     monkeypatch.setattr(needed_objects, "_SAMPLE", 16 if pause_s else 0)
@@ -157,7 +170,9 @@ def test_an_archive_that_is_emptied_gets_a_base_by_itself(node, root, kind, look
     node.check_restores()
 
 
-def test_the_next_leader_tells_that_the_archive_was_emptied(node, root):
+@pytest.mark.usefixtures("in_bucket")
+def test_the_next_leader_tells_that_the_bucket_was_emptied(node, root):
+    node.reported.backup.had_archive = True
     view = archiver_pb2.CoreBackupGroup(progress=back_up(node.lead()).progress())
     shutil.rmtree(root)
     root.mkdir()
