@@ -87,17 +87,6 @@ _USUAL = {
     "log": "level format",
 }
 
-# These keys load, but the manual omits them, so the next release may delete them. No operator needs
-# to set them, and `ssh.host_key_files` replaces the last one.
-UNDOCUMENTED = (
-    *("raft.proposal_queue_max", "raft.proposal_queue_bytes_max", "raft.replayed_entries_max"),
-    *("raft.append_batch_bytes_max", "raft.append_inflight_max", "raft.snapshot_fetches_max"),
-    *("raft.apply_backlog_max", "raft.apply_backlog_bytes_max", "proposals.call_commands_max"),
-    *("proposals.call_bytes_max", "proposals.shared_command_bytes_max"),
-    *("storage.repeated_fraction_max", "backup.base_entries_min", "backup.parts_max"),
-    *("imports.kept_s", "imports.kept_max", "ssh.login_s", "ssh.host_key_file"),
-)
-
 
 def reference() -> str:
     """Returns the reference of all configuration keys as Markdown."""
@@ -108,7 +97,7 @@ def reference() -> str:
         keys = {
             key: field
             for key, field in model.model_fields.items()
-            if section_model(field.annotation) is None and f"{name}.{key}" not in UNDOCUMENTED
+            if section_model(field.annotation) is None
         }
         usual = [_row(key, keys.pop(key), f"{name}.") for key in _USUAL.get(name, "").split()]
         if usual:

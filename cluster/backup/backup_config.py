@@ -57,18 +57,6 @@ class BackupSection(StoreSection):
     base_interval_s: float = Field(
         86_400.0, gt=0, description="Seconds between bases of a group that has changed."
     )
-    base_entries_min: int = Field(
-        50_000,
-        ge=1,
-        description="A base is written early after this many entries, because a restore applies "
-        "the entries since the last base.",
-    )
-    parts_max: int = Field(
-        1000,
-        ge=1,
-        description="A merged pack is restored from the pushed packs that it was made of. If there "
-        "are more than this, the next base archives the merged pack itself.",
-    )
     journal_bytes_max: int = Field(
         4 * 1024**3,
         ge=0,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
@@ -253,6 +253,17 @@ class RaftConfig(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
+    # Fixed limits, which are no keys. The simulator lowers them to reach their edge cases.
+    proposal_queue_max: ClassVar[int] = 4096  # waiting in one group; more are refused
+    proposal_queue_bytes_max: ClassVar[int] = 64 * 1024**2
+    append_batch_bytes_max: ClassVar[int] = 256 * 1024  # in one message; a larger entry goes alone
+    append_inflight_max: ClassVar[int] = 64  # messages to one follower before the leader waits
+    apply_backlog_max: ClassVar[int] = 4096  # entries handed to apply, and not yet applied
+    apply_backlog_bytes_max: ClassVar[int] = 64 * 1024**2
+    # With a longer log a new replica gets a snapshot, which omits the packs that were merged since.
+    replayed_entries_max: ClassVar[int] = 16
+    snapshot_fetches_max: ClassVar[int] = 4  # packs that a replica pulls at once
+
     heartbeat_interval_s: float = Field(
         0.1, gt=0, description="Seconds between a leader's heartbeats."
     )
@@ -265,36 +276,11 @@ class RaftConfig(BaseModel):
     leader_fallback_timeout_s: float = Field(
         1.5, gt=0, description="A leader out of contact with a majority for this long steps down."
     )
-    proposal_queue_max: int = Field(
-        4096, gt=0, description="Proposals waiting in one group before new ones are refused."
-    )
-    append_batch_bytes_max: int = Field(
-        262_144,
-        gt=0,
-        le=_ENTRY_BYTES_MAX // 2,
-        description="Log bytes in one append message (a larger entry goes alone).",
-    )
-    append_inflight_max: int = Field(
-        64,
-        gt=0,
-        description="Append messages in flight to one follower before the leader waits.",
-    )
     command_bytes_max: int = Field(
         3_145_728,
         gt=0,
         le=_ENTRY_BYTES_MAX,
         description="Largest command accepted into a log, bytes.",
-    )
-    apply_backlog_max: int = Field(
-        4096, gt=0, description="Committed entries handed to apply ahead of what it has applied."
-    )
-    apply_backlog_bytes_max: int = Field(
-        67_108_864, gt=0, description="Like apply_backlog_max, in bytes of log entries."
-    )
-    proposal_queue_bytes_max: int = Field(
-        67_108_864,
-        gt=0,
-        description="Bytes of commands waiting in one group before new ones are refused.",
     )
     compaction_entries_min: int = Field(
         50_000, gt=0, description="A group's log is compacted at this many entries."
@@ -314,20 +300,8 @@ class RaftConfig(BaseModel):
         "entries that an absent or lagging member lacks. Default: 3 GiB, or 0 if one of those "
         "keys is set.",
     )
-    replayed_entries_max: int = Field(
-        16,
-        ge=0,
-        description="If the log has more entries, a new replica gets a snapshot instead, which "
-        "omits the packs that were merged since.",
-    )
     snapshot_bytes_per_s: int = Field(
         104_857_600, ge=0, description="Rate at which a replica pulls a snapshot; 0: no limit."
-    )
-    snapshot_fetches_max: int = Field(
-        4,
-        gt=0,
-        le=64,
-        description="Packs that a replica pulls at once for a snapshot; 16 small ones count as 1.",
     )
 
     @property

@@ -47,7 +47,6 @@ from quorepo.rpc.config.sections import (
     LimitsSection,
     LogSection,
     NodeSection,
-    ProposalsSection,
     PushSection,
     SshSection,
     StorageSection,
@@ -84,7 +83,6 @@ class NodeConfig(Section):
     callbacks: CallbacksSection = Field(default_factory=lambda: CallbacksSection())
     limits: LimitsSection = Field(default_factory=lambda: LimitsSection())
     raft: RaftConfig = Field(default_factory=lambda: RaftConfig())
-    proposals: ProposalsSection = Field(default_factory=lambda: ProposalsSection())
     workers: WorkersSection = Field(default_factory=lambda: WorkersSection())
     storage: StorageSection = Field(default_factory=lambda: StorageSection())
     log: LogSection = Field(default_factory=lambda: LogSection())

@@ -12,7 +12,7 @@ from pydantic import Field, create_model, field_validator
 
 from quorepo.cluster.config_section import AbsolutePath, ReloadedPath, Section
 from quorepo.rpc.config.config_types import NodeName, machine_name, split_address
-from quorepo.storage.limits import GIB, KIB, MIB, StorageLimits
+from quorepo.storage.limits import GIB, MIB, StorageLimits
 from quorepo.storage.processes.logs import LogFormat, LogLevel, configure_logging
 from quorepo.storage.workers.memory import (
     auto_front_count,
@@ -211,9 +211,6 @@ class SshSection(Section):
     """Settings of git over SSH, which is served if `listen.ssh` is set. Users authenticate with
     their SSH keys."""
 
-    host_key_file: AbsolutePath | None = Field(
-        None, description="One more key like those of `host_key_files`; use that instead."
-    )
     host_key_files: tuple[AbsolutePath, ...] = Field(
         (),
         description="Private keys (OpenSSH or PEM, not encrypted, mode 0600) by which clients "
@@ -235,12 +232,6 @@ class SshSection(Section):
     key_exchanges: tuple[str, ...] = Field(
         (), description="Key exchange methods to offer, like `ciphers`."
     )
-    login_s: float = Field(
-        120.0,
-        gt=0,
-        le=600,
-        description="Seconds that a client may take to authenticate, including its prompts.",
-    )
     logins_max: int = Field(
         100,
         ge=1,
@@ -251,13 +242,12 @@ class SshSection(Section):
 
     def files(self) -> list[tuple[str, Path]]:
         """Returns the host key files, each with the configuration key that names it."""
-        single = [("ssh.host_key_file", self.host_key_file)] if self.host_key_file else []
-        return [*single, *(("ssh.host_key_files", path) for path in self.host_key_files)]
+        return [("ssh.host_key_files", path) for path in self.host_key_files]
 
     @property
     def needs_ca_key(self) -> bool:
         """Whether any SSH host key is derived from the private key of the cluster's CA."""
-        return bool(self.derived_host_keys) or not self.files()
+        return bool(self.derived_host_keys) or not self.host_key_files
 
 
 class ApiSection(Section):
@@ -409,15 +399,6 @@ class ImportsSection(Section):
         ge=96 * MIB,
         description="Private memory of one import process, in bytes (RLIMIT_DATA).",
     )
-    kept_s: float = Field(
-        3600.0, gt=0, description="How long GetOperation reports a finished import."
-    )
-    kept_max: int = Field(
-        1000,
-        ge=1,
-        le=10_000,
-        description="Maximum imports that the node remembers; it forgets the oldest first.",
-    )
 
 
 class CallbacksSection(Section):
@@ -446,31 +427,6 @@ class CallbacksSection(Section):
         le=1024,
         description="Maximum concurrent requests from this node to one callback, counting changes "
         "and logins separately; others wait.",
-    )
-
-
-class ProposalsSection(Section):
-    """Commands that this node's edge proposes concurrently are batched into one call to its core.
-    These limits refuse nothing: a command that does not fit goes in a call of its own."""
-
-    call_commands_max: int = Field(
-        128,
-        ge=1,
-        le=4096,
-        description="Maximum commands in one call from the edge to the core; 1: no batching.",
-    )
-    call_bytes_max: int = Field(
-        4 * MIB,
-        ge=1,
-        le=8 * MIB,
-        description="Maximum bytes of the commands in one call to the core (a larger command goes "
-        "alone).",
-    )
-    shared_command_bytes_max: int = Field(
-        64 * KIB,
-        ge=0,
-        le=1 * MIB,
-        description="A command larger than this is never batched, because that would save nothing.",
     )
 
 
@@ -544,13 +500,6 @@ class StorageSection(Section):
         ge=2,
         description="A repository with more packs than this is consolidated. A fork may "
         "also keep twice as many packs of its source.",
-    )
-    repeated_fraction_max: float = Field(
-        0.5,
-        gt=0,
-        le=1,
-        description="A repository is also consolidated when duplicate objects exceed this "
-        "fraction of its packs' bytes (pushes are stored with the objects that their deltas need).",
     )
     consolidation_bytes_max: int = Field(
         8 * GIB,

@@ -49,7 +49,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     beat_on_loop(asyncio.get_running_loop())  # from here on, the edge keeps packs for this front
     config = load_config(arguments.config, text=joined.config_text)
     start_logging(arguments.name, config.node.name, config.log)
-    core = CoreClient(runtime_dir / "core.sock", config.proposals, config.node.data_dir)
+    core = CoreClient(runtime_dir / "core.sock", config.node.data_dir)
     users = load_users(config.auth.tokens_file)
     base = wire_base(config, core, users, fail, Changes(arguments.changes_fd), CACHE_FRACTION)
     front = wire_front(base, joined, arguments.fronts)

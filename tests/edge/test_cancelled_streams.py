@@ -68,7 +68,7 @@ def api(request, tmp_path_factory, work):
     user = f'u = {{ role = "admin", ssh_keys = ["{make_key(folder / "key")}"] }}'
     (folder / "tokens.toml").write_text(user)
     make_key(folder / "host")
-    sections = {"api": {"over_http": True}, "ssh": {"host_key_file": folder / "host"}}
+    sections = {"api": {"over_http": True}, "ssh": {"host_key_files": [folder / "host"]}}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fronts.VARIABLE, request.param)
         with serving_api(folder / "data", **sections) as api:

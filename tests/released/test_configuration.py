@@ -52,7 +52,6 @@ advertise.metrics_url = "https://n1.example:8422/metrics"
 advertise.peer_address = "n1.example:7423"
 advertise.ssh_address = "n1.example:22"
 auth.tokens_file = "/srv/secrets/tokens"
-ssh.host_key_file = "/srv/secrets/host-key"
 ssh.host_key_files = ["/srv/secrets/host-key-rsa"]
 ssh.derived_host_keys = ["ecdsa"]
 ssh.ciphers = ["aes256-gcm@openssh.com"]
@@ -98,6 +97,13 @@ def keys(
             yield f"{prefix}{name}", inner
 
 
+def is_documented(key: str, manual: str) -> bool:
+    """Returns whether the reference has a row for the key, in its section or for experts."""
+    section, _, name = key.rpartition(".")
+    own_table = manual.partition(f"## [{section}]")[2].partition("\n## ")[0]
+    return f"| `{key}` |" in manual or f"| `{name}` |" in own_table
+
+
 def other_than_default(schema: dict[str, Any]) -> Any:
     """A number close to it, so that it fits to the others as the default does."""
     default = schema["default"]
@@ -135,7 +141,9 @@ def files(released: Program, tmp_path: Path) -> list[Path]:
         text = text.replace(f"[{name}.tls]", f'[{name}.tls]\nnames = ["{name}.example"]')
     written[0].write_text(text)
     schema = json.loads(released.run("-m", "quorepo", "config", "schema").stdout)
-    known = dict(keys(schema, schema))
+    manual = (released.tree / "docs/configuration.md").read_text()
+    known = {key: part for key, part in keys(schema, schema) if is_documented(key, manual)}
+    assert len(known) > 180
     if "cluster.kubernetes_record" in known:  # only for nodes that found a cluster together
         text = written[1].read_text()
         written[1].write_text(text.replace("[cluster]", '[cluster]\nkubernetes_record = "git"'))

@@ -9,6 +9,8 @@ from __future__ import annotations
 import dataclasses
 import random
 
+from support.raft.raft_config import raft_config
+
 from quorepo.cluster.raft.interface import RaftConfig
 
 TIER_EVERY = 10  # a seed that is a multiple of this has a tier
@@ -114,7 +116,7 @@ class Setting:
     @classmethod
     def draw(cls, rng: random.Random) -> Setting:
         heartbeat_s, timeout_s = rng.choice(((0.1, 0.5), (0.2, 0.8), (0.25, 1.0), (0.25, 1.0)))
-        heartbeat_config = RaftConfig(
+        heartbeat_config = raft_config(
             heartbeat_interval_s=heartbeat_s,
             election_timeout_s_min=timeout_s,
             election_timeout_s_max=2 * timeout_s,

@@ -79,7 +79,7 @@ def running_ssh(
     make_key(folder / "host")
     config = edge_config(
         folder / "data",
-        ssh={"host_key_file": folder / "host", "logins_max": logins_max},
+        ssh={"host_key_files": [folder / "host"], "logins_max": logins_max},
         limits=limits,
         git=dict(settings or {}),
     )

@@ -211,10 +211,19 @@ def test_a_node_joins_and_takes_pushes_at_a_round_trip_of_one_second(tmp_path):
         assert [node["faults"] for node in nodes] == [[], []]
 
 
+REPLAYS_LONG_LOGS = """
+from quorepo.cluster.raft.interface import RaftConfig
+RaftConfig.replayed_entries_max = 10_000
+"""
+
+
 @slow
 @pytest.mark.parametrize("way", ["snapshot", "log", "beside the log"])
-def test_a_far_node_gets_2000_tiny_packs_in_20_seconds(tmp_path, way):
-    settings = CALM | {"raft.replayed_entries_max": 16 if way == "snapshot" else 10_000}
+def test_a_far_node_gets_2000_tiny_packs_in_20_seconds(tmp_path, way, monkeypatch):
+    settings = dict(CALM)
+    if way != "snapshot":
+        (tmp_path / "sitecustomize.py").write_text(REPLAYS_LONG_LOGS)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     if way == "beside the log":
         settings["limits.inline_pack_bytes_max"] = 0
     with cluster_at_sites(tmp_path, voters=["n1"], spare=["far"], settings=settings) as sites:

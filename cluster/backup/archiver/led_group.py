@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 _ROUNDS_PER_CHECK = 30
 _CHECK_INTERVAL_S_MAX = 60.0
 _SMALL_BASE_BYTES = 1024**2  # such a base need not wait for the log to outweigh it
+_BASE_ENTRIES_MIN = 50_000  # then a base is written early, because a restore applies them all
+_PARTS_MAX = 1000  # a base archives a merged pack itself if it was made of more pushed packs
 _LOADS_MAX = 10  # after one base; the tier's check finds the other files
 
 
@@ -296,7 +298,7 @@ class GroupBackup:
             return False
         is_cheap = needed.base_bytes <= max(_SMALL_BASE_BYTES, needed.log_bytes)
         is_old = abs(now_ms() - needed.stamp.made_ms) >= config.base_interval_s * 1000
-        return is_old or (entries >= config.base_entries_min and is_cheap)
+        return is_old or (entries >= _BASE_ENTRIES_MIN and is_cheap)
 
     def _write_base(self, why: str) -> None:
         group, started = self._log.group, time.monotonic()
@@ -312,7 +314,7 @@ class GroupBackup:
                 self._log,
                 state,
                 self._upload.places,
-                self._config.parts_max,
+                _PARTS_MAX,
                 self._open_tier,
                 self._safeguards(),
                 _if_recent(self._gap),

@@ -13,8 +13,12 @@ import grpc
 
 from quorepo.cluster.core_calls import PATIENT_S_MIN, CoreCalls
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.storage.errors import InvalidArgument
+
+# These limits refuse nothing: a command that does not fit goes in another call.
+_CALL_COMMANDS_MAX = 128
+_CALL_BYTES_MAX = 4 * 1024 * 1024
+_BATCHED_COMMAND_BYTES_MAX = 64 * 1024  # batching a larger one would save nothing
 
 _Answer = asyncio.Future[core_pb2.ProposeResponse]
 _Waiting = tuple[core_pb2.ProposeRequest, float, _Answer]
@@ -30,9 +34,8 @@ def non_inline_packs(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.Pack
 class ProposalBatches:
     """Sends concurrent Raft proposals to the core process in one call; lives in one event loop."""
 
-    def __init__(self, calls: CoreCalls, limits: ProposalsSection) -> None:
+    def __init__(self, calls: CoreCalls) -> None:
         self._calls = calls
-        self._limits = limits
         self._waiting: list[_Waiting] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -44,7 +47,7 @@ class ProposalBatches:
         return (
             command.WhichOneof("kind") == "transaction"
             and not non_inline_packs(command.transaction.packs_added)
-            and size_bytes <= self._limits.shared_command_bytes_max
+            and size_bytes <= _BATCHED_COMMAND_BYTES_MAX
         )
 
     async def propose(
@@ -73,11 +76,10 @@ class ProposalBatches:
         waiting, self._waiting = self._waiting, []
         batches: list[list[_Waiting]] = [[]]
         size = 0
-        limits = self._limits
         for one in waiting:
             command_bytes = len(one[0].encoded_command)
             size += command_bytes
-            full = len(batches[-1]) == limits.call_commands_max or size > limits.call_bytes_max
+            full = len(batches[-1]) == _CALL_COMMANDS_MAX or size > _CALL_BYTES_MAX
             if batches[-1] and full:
                 batches.append([])
                 size = command_bytes

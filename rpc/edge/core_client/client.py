@@ -22,7 +22,6 @@ import grpc.aio
 from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
 from quorepo.cluster.state.generations import refuse_out_of_service
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
 from quorepo.rpc.edge.core_client.rejections import (
     MembersTooOld,
@@ -172,7 +171,6 @@ class CoreClient:
     def __init__(
         self,
         socket_path: Path | str,
-        proposals: ProposalsSection | None = None,
         data_dir: Path | None = None,
     ) -> None:
         """Connects lazily. Linux limits `socket_path` to 107 bytes. `proposals` limits shared
@@ -192,7 +190,7 @@ class CoreClient:
         )
         self._stub = core_pb2_grpc.CoreStub(self._channel)
         self._calls = CoreCalls(socket_path)
-        self._batches = ProposalBatches(self._calls, proposals or ProposalsSection())
+        self._batches = ProposalBatches(self._calls)
 
     async def close(self) -> None:
         """Closes the connections; calls under way are cancelled."""

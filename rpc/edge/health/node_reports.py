@@ -75,7 +75,6 @@ class NodeReports:
         self._node = config.node
         self._has_tier = bool(config.tier.url)
         self._setting_digests = shared_digests(config)
-        self._shares_host_keys = config.ssh.host_key_file is None  # that key may differ by design
         self._ssh_algorithms_digest = b""
         self.certificates: list[Callable[[], core_pb2.CoreCertificate]] = []
         self.config_watch: ConfigWatch | None = None  # once the edge follows its file
@@ -109,8 +108,7 @@ class NodeReports:
         """Adds digests of the SSH server's host key fingerprints and algorithms to this node's
         health report, so that the nodes can be compared.
         """
-        if self._shares_host_keys:
-            self._setting_digests[OFFERED_HOST_KEYS] = value_digest(host_keys)
+        self._setting_digests[OFFERED_HOST_KEYS] = value_digest(host_keys)
         self._ssh_algorithms_digest = value_digest([sorted(set(names)) for names in algorithms])
 
     async def report_to_core(self, status: core_pb2.CoreStatus, *, stopping: bool) -> None:

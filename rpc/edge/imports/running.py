@@ -56,6 +56,9 @@ from quorepo.storage.workers.shares import has_capacity
 
 log = logging.getLogger(__name__)
 
+_KEPT_S = 3600.0  # how long GetOperation reports a finished import
+_KEPT_MAX = 1000  # the oldest are forgotten first
+
 State = Literal["running", "done", "failed", "cancelled"]
 
 
@@ -420,9 +423,9 @@ class Imports:
 
     def _forget(self) -> None:
         """Drops the imports that ended long ago, and the oldest ended ones if too many are kept."""
-        before = time.monotonic() - self._config.kept_s
+        before = time.monotonic() - _KEPT_S
         over = [o for o in self._operations.values() if o.is_finished]
-        too_many = max(0, len(self._operations) - self._config.kept_max + 1)
+        too_many = max(0, len(self._operations) - _KEPT_MAX + 1)
         for position, operation in enumerate(over):
             if operation.ended_at < before or position < too_many:
                 del self._operations[operation.name]

@@ -27,6 +27,8 @@ from quorepo.storage.maintenance.maintenance_plan import INHERITED_FACTOR, REPAC
 
 # Fewer packs are not worth a run for their repeated objects, nor a run between two searches.
 PACKS_MIN: Final = 8
+# Pushes are stored with the bases of their deltas. Above this share of the bytes, packs are merged.
+_REPEATED_FRACTION_MAX = 0.5
 _PAGE = 500
 _BUSY_MAX = 10_000  # repositories; the repack of a forgotten one does not wait
 _SEARCHED_MIN = 2000  # repositories in one search: about 20 ms
@@ -204,6 +206,6 @@ class DueRepositories:
     def _note(self, use: PackUse) -> None:
         settings = self._storage_config
         repeated = use.repeated_bytes / max(1, use.pack_bytes)
-        repeats = use.pack_count >= PACKS_MIN and repeated > settings.repeated_fraction_max
+        repeats = use.pack_count >= PACKS_MIN and repeated > _REPEATED_FRACTION_MAX
         if settings.consolidate and (repeats or self.has_too_many_packs(use)):
             self.to_merge[use.repository_id] = use

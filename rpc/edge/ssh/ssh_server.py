@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 _KEEPALIVE_S = 15  # below the idle timeouts of balancers
 _UNANSWERED_MAX = 15  # keepalives; then the client counts as gone
 _HANG_UP_S = 1.0  # for a client to take the end of its command; `ssh` fails if it is cut off before
+_LOGIN_S_MAX = 120.0  # including the prompts for a passphrase
 _USUAL_LOGIN_S = 10.0  # a client without a prompt needs less, even on a busy node
 _KEY_EXCHANGE_S = 3.0  # it comes before any prompt
 _POLL_INTERVAL_S = 0.02
@@ -89,7 +90,7 @@ class SshServer:
             encryption_algs=self._algorithms.ciphers,
             mac_algs=self._algorithms.macs,
             kex_algs=self._algorithms.key_exchanges,
-            login_timeout=ssh_config.login_s,
+            login_timeout=_LOGIN_S_MAX,
             max_auth_tries=_OFFERED_KEYS_MAX,
             max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
             keepalive_interval=_KEEPALIVE_S,

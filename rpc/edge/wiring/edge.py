@@ -332,7 +332,7 @@ async def open_edge(
     """
     async with contextlib.AsyncExitStack() as stack:
         if isinstance(core, Path):
-            core = CoreClient(core, config.proposals, config.node.data_dir)
+            core = CoreClient(core, config.node.data_dir)
             stack.push_async_callback(core.close)
         edge = wire_edge(wire_base(config, core, file_users, on_fatal, changes), front_count)
 

@@ -88,7 +88,7 @@ def api(tmp_path_factory):
     make_key(folder / "host")
     (folder / "tokens.toml").touch(mode=0o600)
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
-    with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
+    with serving_api(folder / "data", ssh={"host_key_files": [folder / "host"]}) as api:
         yield api
 
 

@@ -46,7 +46,7 @@ def api(key):
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"\n{user}')
     with serving_api(
         folder / "data",
-        ssh={"host_key_file": folder / "host"},
+        ssh={"host_key_files": [folder / "host"]},
         callbacks={"allow_http": True, "allow_private": True},
     ) as api:
         api.under_test.edge.base.users_file.users = load_users(folder / "tokens.toml")

@@ -35,7 +35,7 @@ def api(tmp_path_factory):
     make_key(folder / "host")
     (folder / "tokens.toml").touch(mode=0o600)
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
-    with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
+    with serving_api(folder / "data", ssh={"host_key_files": [folder / "host"]}) as api:
         for path in ("team/app", *EXISTING):
             create(api, path)
         yield api

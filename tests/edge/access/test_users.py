@@ -25,7 +25,7 @@ def api(tmp_path_factory):
     (folder / "tokens.toml").touch(mode=0o600)
     make_key(folder / "host")
     auth = {"tokens_file": folder / "tokens.toml", "credentials_per_user_max": 3}
-    with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}, auth=auth) as api:
+    with serving_api(folder / "data", ssh={"host_key_files": [folder / "host"]}, auth=auth) as api:
         create(api, "app")
         yield api
 

@@ -19,7 +19,7 @@ def api(tmp_path_factory):
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
     with serving_api(
         folder / "data",
-        ssh={"host_key_file": folder / "host"},
+        ssh={"host_key_files": [folder / "host"]},
         api={"over_http": True},
         git={"hidden_refs": ["refs/keep"]},
         callbacks={"allow_http": True, "allow_private": True},

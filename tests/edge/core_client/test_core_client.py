@@ -13,7 +13,6 @@ from unittest import mock
 import grpc
 import grpc.aio
 import pytest
-from support.edge import edge_config
 
 from quorepo.cluster.core_calls import serve_calls
 from quorepo.cluster.core_service import _refuse, _response, serve_edge
@@ -21,8 +20,6 @@ from quorepo.cluster.proposals import WriteOutcome
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.repair.record import set_in_service
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.config.sections import ProposalsSection
-from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.core_client.rejections import (
     MembersTooOld,
@@ -30,7 +27,6 @@ from quorepo.rpc.edge.core_client.rejections import (
     RequestExpired,
     Reverify,
 )
-from quorepo.rpc.edge.wiring.edge import open_edge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -289,11 +285,10 @@ async def propose_together(
     socket_path: Path,
     core: ScriptedCore,
     commands: Sequence[log_pb2.Command],
-    proposals: ProposalsSection | None = None,
 ) -> list[Any]:
     """All in the same moment, over a connection that stands."""
     async with serving(core, socket_path):
-        client = CoreClient(socket_path, proposals)
+        client = CoreClient(socket_path)
         try:
             await client.read_index([1], 5.0)
             return await asyncio.gather(
@@ -353,40 +348,26 @@ SIZE = moving(0).ByteSize()
     ("limits", "shared", "alone"),
     [
         ({}, [10], 0),
-        ({"call_commands_max": 4}, [4, 4, 2], 0),
-        ({"call_commands_max": 3}, [3, 3, 3], 1),
-        ({"call_commands_max": 1}, [], 10),
-        ({"call_bytes_max": 5 * SIZE + SIZE // 2}, [5, 5], 0),
-        ({"call_bytes_max": 1}, [], 10),
-        ({"shared_command_bytes_max": SIZE}, [10], 0),
-        ({"shared_command_bytes_max": SIZE - 10}, [], 10),
+        ({"_CALL_COMMANDS_MAX": 4}, [4, 4, 2], 0),
+        ({"_CALL_COMMANDS_MAX": 3}, [3, 3, 3], 1),
+        ({"_CALL_COMMANDS_MAX": 1}, [], 10),
+        ({"_CALL_BYTES_MAX": 5 * SIZE + SIZE // 2}, [5, 5], 0),
+        ({"_CALL_BYTES_MAX": 1}, [], 10),
+        ({"_BATCHED_COMMAND_BYTES_MAX": SIZE}, [10], 0),
+        ({"_BATCHED_COMMAND_BYTES_MAX": SIZE - 10}, [], 10),
     ],
 )
-async def test_no_call_carries_more_than_the_configuration_says(
-    socket_path: Path, limits: dict[str, int], shared: list[int], alone: int
+async def test_no_call_carries_more_than_its_limits(
+    socket_path: Path, limits: dict[str, int], shared: list[int], alone: int, monkeypatch
 ) -> None:
-    """Everybody has an answer; how many calls were needed for it is what [proposals] changes."""
-    config = edge_config(socket_path.parent / "data", proposals=limits)
+    for name, value in limits.items():
+        monkeypatch.setattr(f"quorepo.rpc.edge.core_client.batches.{name}", value)
     core = ScriptedCore(APPLIED)
     commands = [moving(number) for number in range(10)]
-    results = await propose_together(socket_path, core, commands, config.proposals)
+    results = await propose_together(socket_path, core, commands)
     assert [type(result) for result in results] == [log_pb2.Result] * 10
     assert sorted(core.shared, reverse=True) == shared
     assert len(core.proposals) - sum(core.shared) == alone
-
-
-async def test_an_edge_batches_as_its_configuration_says(socket_path: Path, tmp_path: Path) -> None:
-    config = edge_config(tmp_path / "data", proposals={"call_commands_max": 2})
-    for group in (0, 1):
-        GroupLayout(config.node.data_dir, group).create()
-    core = ScriptedCore(APPLIED)
-    async with (
-        serving(core, socket_path),
-        open_edge(config, socket_path, FileUsers({})) as edge,
-    ):
-        await edge.base.core.read_index([1], 60.0)
-        await asyncio.gather(*(edge.base.core.propose(1, moving(n), 60.0) for n in range(4)))
-    assert core.shared == [2, 2]
 
 
 async def test_no_read_waits_for_a_core_that_restarts_for_a_repair(tmp_path):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.grpc_api import Api, serving_api
 from support.http_backend import Backend
-from support.importing import begin, configure, exists, hanging, imported
+from support.importing import begin, exists, hanging, imported
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
@@ -118,7 +118,7 @@ def test_a_token_does_not_leave_the_machine_in_the_clear(
 
 
 def test_operations_are_listed_page_by_page_and_forgotten_after_a_while(
-    api: Api, path: str, source: Backend
+    api: Api, path: str, source: Backend, monkeypatch
 ) -> None:
     for number in range(3):
         imported(api, f"{path}-{number}", source.url("app.git"))
@@ -131,9 +131,9 @@ def test_operations_are_listed_page_by_page_and_forgotten_after_a_while(
             break
         request.page_token = page.next_page_token
     assert len(names) == len(set(names)) >= 3
-    configure(api, kept_max=1)
+    monkeypatch.setattr("quorepo.rpc.edge.imports.running._KEPT_MAX", 1)
     imported(api, f"{path}-last", source.url("app.git"))
     listed = api.call(api.imports.ListOperations, PB.ListOperationsRequest()).operations
     assert len(listed) <= 1
-    configure(api, kept_s=1e-9)
+    monkeypatch.setattr("quorepo.rpc.edge.imports.running._KEPT_S", 1e-9)
     assert not api.call(api.imports.ListOperations, PB.ListOperationsRequest()).operations

@@ -256,12 +256,15 @@ def test_leader_consolidates_by_itself_and_nobody_else(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("part", "merged"), [(0.3, True), (1.0, False)])
 def test_packs_that_repeat_objects_are_merged_before_they_are_many(
-    tmp_path: Path, part: float, merged: bool
+    tmp_path: Path, part: float, merged: bool, monkeypatch
 ) -> None:
-    """A thin pack is stored with the bases of its deltas: storage.repeated_fraction_max."""
+    """A thin pack is stored with the bases of its deltas."""
+    monkeypatch.setattr(
+        "quorepo.rpc.edge.maintenance.due_repositories._REPEATED_FRACTION_MAX", part
+    )
     work = WorkTree(tmp_path / "work")
     lines = [hashlib.sha256(b"%d" % number).hexdigest() + "\n" for number in range(300)]
-    with looked_after(tmp_path, repeated_fraction_max=part, packs_max=12) as server:
+    with looked_after(tmp_path, packs_max=12) as server:
         for number in range(9):
             lines[number * 30] = f"changed in {number}\n"
             work.commit(f"{number}", {"text.txt": "".join(lines)})

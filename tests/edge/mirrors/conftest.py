@@ -21,7 +21,7 @@ def api(tmp_path_factory):
     (folder / "tokens.toml").touch(mode=0o600)
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
     sections = {
-        "ssh": {"host_key_file": folder / "host"},
+        "ssh": {"host_key_files": [folder / "host"]},
         "imports": {"allow_http": True, "allow_private": True},
         "callbacks": {"allow_http": True, "allow_private": True},
         "push": {"land_prefix": "refs/land"},

@@ -34,7 +34,7 @@ def api(tmp_path_factory):
         patch.setattr(confirmations, "_FAR_S", 3600)
         patch.setattr(conversation, "_PUSH_FOLLOWS_S", 3600)
         patch.setattr(directory, "_NOTE_INTERVAL_S", float("inf"))
-        with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}) as api:
+        with serving_api(folder / "data", ssh={"host_key_files": [folder / "host"]}) as api:
             yield api
 
 

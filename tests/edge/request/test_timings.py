@@ -38,7 +38,7 @@ def api(tmp_path_factory):
     with serving_api(
         folder / "data",
         log={"slow_s": 0},
-        ssh={"host_key_file": folder / "host"},
+        ssh={"host_key_files": [folder / "host"]},
         callbacks={"allow_http": True, "allow_private": True},
         workers={"count": 1},
     ) as api:

@@ -53,7 +53,7 @@ def test_a_client_is_offered_only_the_configured_lists(tmp_path):
         "macs": ["hmac-sha2-512"],
         "key_exchanges": ["ecdh-sha2-nistp384"],
     }
-    config = edge_config(tmp_path / "data", ssh={"host_key_file": key, **lists})
+    config = edge_config(tmp_path / "data", ssh={"host_key_files": [key], **lists})
     with running_edge(config):
         output = greet(key, config.listen.ssh.rpartition(":")[2])
     assert "kex: algorithm: ecdh-sha2-nistp384" in output

@@ -127,7 +127,6 @@ def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
     configs = {
         "new": founded(tmp_path / "new", "now")[0],
         "without the mark": founded(tmp_path / "old", "0.8.0")[0],
-        "own key": founded(tmp_path / "own", "0.8.0", host_key_file=plain)[0],
         "file": founded(tmp_path / "file", "now", host_key_files=[plain])[0],
         "pasted file": founded(tmp_path / "pasted", "now", host_key_files=[pasted])[0],
     }
@@ -145,7 +144,6 @@ def test_health_compares_what_nodes_offer(tmp_path: Path) -> None:
     reports = {name: node._own_report() for name, node in nodes.items()}
     note = {"ssh_algorithms_differ": "info"}
     assert problems("new", reports["without the mark"]) == {"settings_differ": "warning", **note}
-    assert problems("new", reports["own key"]) == note
     assert problems("new", reports["new"]) == problems("file", reports["pasted file"]) == {}
     assert problems("new", {"users_digest": reports["new"].users_digest}) == {}
 
@@ -164,18 +162,18 @@ def test_the_keys_of_a_former_server_are_served(tmp_path: Path) -> None:
 def test_files_replace_the_derived_keys_unless_those_are_named(tmp_path: Path) -> None:
     ca_key = private(tmp_path / "ca", make_authority(NOW).key_pem)
     file = keygen(tmp_path / "key", "-ted25519")
-    assert list(offered(ca_key, host_key_file=file)) == [ED25519]
+    assert list(offered(ca_key, host_key_files=[file])) == [ED25519]
     both = offered(ca_key, host_key_files=[file], derived_host_keys=["ecdsa"])
-    assert both == offered(ca_key) | offered(host_key_file=file)
+    assert both == offered(ca_key) | offered(host_key_files=[file])
     with pytest.raises(ConfigError, match=r"key' and ssh\.derived_host_keys .* the same type"):
         offered(ca_key, host_key_files=[file], derived_host_keys=["ed25519"])
 
 
 def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"cannot read ssh\.host_key_file .*none"):
-        offered(host_key_file=tmp_path / "none")
-    with pytest.raises(ConfigError, match=r"ssh\.host_key_file .* is open to other users"):
-        offered(host_key_file=private(tmp_path / "open", b"key", 0o644))
+    with pytest.raises(ConfigError, match=r"cannot read ssh\.host_key_files .*none"):
+        offered(host_key_files=[tmp_path / "none"])
+    with pytest.raises(ConfigError, match=r"ssh\.host_key_files .* is open to other users"):
+        offered(host_key_files=[private(tmp_path / "open", b"key", 0o644)])
     with pytest.raises(ConfigError, match="no unencrypted private key"):
         offered(host_key_files=[private(tmp_path / "wrong", b"key")])
     pem = rsa.generate_private_key(65537, 2048).private_bytes(
@@ -191,9 +189,9 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path) -> None:
 def test_nobody_is_advised_to_replace_a_host_key(tmp_path: Path) -> None:
     key = keygen(tmp_path / "key", "-ted25519", "-N", "a passphrase")
     with pytest.raises(ConfigError, match="is encrypted; remove the passphrase"):
-        offered(host_key_file=key)
+        offered(host_key_files=[key])
     with pytest.raises(ConfigError, match=r"not its \.pub file"):
-        offered(host_key_file=private(key, key.with_suffix(".pub").read_bytes()))
+        offered(host_key_files=[private(key, key.with_suffix(".pub").read_bytes())])
 
 
 def test_ssh_without_any_key_is_refused_with_the_file(tmp_path: Path) -> None:

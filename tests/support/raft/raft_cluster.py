@@ -31,6 +31,7 @@ from quorepo.cluster.raft.interface import (
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from support.raft.raft_config import raft_config
 from support.raft.raft_disk import Disk, MemoryJournal, MemoryVotes, SimulatedCrash, Violation
 from support.raft.raft_rules import Rules
 
@@ -181,7 +182,7 @@ class Cluster(Rules):
         super().__init__()
         self.rng = random.Random(seed)
         self.now = 1000.0
-        self.config = config or RaftConfig(replayed_entries_max=1_000_000)  # without snapshots
+        self.config = config or raft_config(replayed_entries_max=1_000_000)  # without snapshots
         self.groups = tuple(groups)
         self.delay_s = delay_s
         self.skew_s = skew_s

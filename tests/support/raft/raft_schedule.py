@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from quorepo.cluster.raft.interface import Outcome, RaftConfig
 from quorepo.internal.v1 import log_pb2
 from support.raft.raft_cluster import Cluster, Command, Node, Violation, voter
+from support.raft.raft_config import raft_config
 
 # With one entry in flight and round trips of 0.2 s a few hundred entries take their time.
 _PATIENCE_S = 120.0
@@ -67,7 +68,7 @@ class Schedule:
 
     def _config(self) -> RaftConfig:
         rng = self.rng
-        return RaftConfig(
+        return raft_config(
             append_batch_bytes_max=rng.choice((1, 60, 300, 262_144)),
             append_inflight_max=rng.choice((1, 2, 8, 64)),
             apply_backlog_max=rng.choice((2, 50, 4096)),

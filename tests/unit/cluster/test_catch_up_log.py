@@ -15,15 +15,16 @@ from prometheus_client import CollectorRegistry
 from support.edge import edge_config
 from support.raft import raft_cluster
 from support.raft.raft_cluster import Cluster, Command, voter
+from support.raft.raft_config import raft_config
 from support.raft.raft_disk import MemoryJournal
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk import compaction
-from quorepo.cluster.raft.interface import LogExtent, Outcome, RaftConfig
+from quorepo.cluster.raft.interface import LogExtent, Outcome
 from quorepo.cluster.raft.journal import Journal
 
 GROUPS = (0, 1)
-CONFIG = RaftConfig(
+CONFIG = raft_config(
     compaction_entries_min=8,
     compaction_bytes_min=2000,
     trailing_entries=2,
@@ -201,7 +202,7 @@ def test_an_absent_member_does_not_delay_an_erasure(site, tmp_path, caplog):
 
 
 def test_a_backlog_is_not_sent_again_for_each_missing_pack():
-    cluster = Cluster(1, config=RaftConfig(append_batch_bytes_max=5000, replayed_entries_max=999))
+    cluster = Cluster(1, config=raft_config(append_batch_bytes_max=5000, replayed_entries_max=999))
     leader = cluster.wait_for_leader()
     away = next(node for node in cluster.alive() if node is not leader)
     cluster.crash(away)

@@ -18,6 +18,7 @@ from support.configured_keys import configured_keys
 from support.core_parts import snapshot_receiver
 from support.edge import edge_config
 from support.raft.raft_cluster import Cluster, voter
+from support.raft.raft_config import raft_config
 
 import quorepo.cluster.raft.journal
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -48,7 +49,9 @@ ELSEWHERE = {
 
 
 def configured(**raft: float) -> RaftConfig:
-    """As the core gets it from a node's configuration."""
+    """As the core gets it from a node's configuration, unless a fixed limit is changed."""
+    if raft.keys() & RaftConfig.__class_vars__:
+        return raft_config(**raft)
     return edge_config(Path("/nowhere/data"), raft=raft).raft
 
 
@@ -414,13 +417,11 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
 
 def test_every_key_of_raft_has_a_test() -> None:
     """Of this module's, each is named after its key."""
-    here = {
-        key
-        for key in RaftConfig.model_fields
-        for name in globals()
-        if name.startswith(f"test_{key}_")
-    } | {"trailing_entries"}
-    assert here | ELSEWHERE.keys() == RaftConfig.model_fields.keys()
+    keys = RaftConfig.model_fields.keys() | RaftConfig.__class_vars__
+    here = {key for key in keys for name in globals() if name.startswith(f"test_{key}_")} | {
+        "trailing_entries"
+    }
+    assert here | ELSEWHERE.keys() == keys
     for key, file in ELSEWHERE.items():
         assert key in configured_keys(file)
 

@@ -19,7 +19,7 @@ def api(tmp_path_factory):
     (folder / "tokens.toml").write_text(f'token = "{TOKEN}"')
     with serving_api(
         folder / "data",
-        ssh={"host_key_file": folder / "host"},
+        ssh={"host_key_files": [folder / "host"]},
         push={"create_on_push": True, "land_prefix": "refs/land"},
         limits={"refs_per_transaction_max": 20},
         imports={"allow_http": True, "allow_private": True},

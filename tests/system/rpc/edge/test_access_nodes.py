@@ -26,6 +26,7 @@ from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 
 import quorepo
+from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.common.tokens import token_digest
@@ -37,7 +38,6 @@ from quorepo.v1 import event_pb2, event_pb2_grpc
 pytestmark = pytest.mark.system
 
 SETTINGS = (
-    *("--set", "raft.replayed_entries_max=1"),  # an empty disk gets a snapshot
     *("--set", "git.serve_without_majority=true"),
     *("--set", "callbacks.allow_http=true", "--set", "callbacks.allow_private=true"),
 )
@@ -247,6 +247,8 @@ def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
 
 
 def test_an_absent_node_is_named_and_a_wiped_node_gets_users_by_snapshot(demo):
+    for _ in range(RaftConfig.replayed_entries_max):  # a shorter log would be replayed
+        new_user(demo)
     lead(demo, "n1", ask="n1")
     with frozen(demo, "n3"):
         revoked = new_user(demo)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 from support.raft.raft_cluster import Cluster, Node
+from support.raft.raft_config import raft_config
 
 from quorepo.cluster.raft.interface import Outcome, RaftConfig
 from quorepo.cluster.raft.proposing import Attempt
@@ -134,7 +135,7 @@ def test_a_snapshot_over_an_entry_that_is_waited_for_leaves_its_outcome_unknown(
 
 
 def test_too_many_waiting_proposals_are_refused() -> None:
-    cluster = Cluster(8, config=RaftConfig(proposal_queue_max=10))
+    cluster = Cluster(8, config=raft_config(proposal_queue_max=10))
     leader = cluster.wait_for_leader()
     proposals = [cluster.propose(leader, f"c{i}") for i in range(15)]
     refused = [p for p in proposals if p.verdict is not None]
@@ -148,7 +149,7 @@ def test_too_many_waiting_proposals_are_refused() -> None:
 
 
 def test_waiting_bytes_are_limited() -> None:
-    cluster = Cluster(8, config=RaftConfig(proposal_queue_bytes_max=1000))
+    cluster = Cluster(8, config=raft_config(proposal_queue_bytes_max=1000))
     leader = cluster.wait_for_leader()
     first, second, third = (cluster.propose(leader, name * 600) for name in "abc")
     assert third.verdict is not None
@@ -160,7 +161,7 @@ def test_waiting_bytes_are_limited() -> None:
 
 
 def test_leader_that_cannot_commit_stops_appending() -> None:
-    cluster = Cluster(9, config=RaftConfig(proposal_queue_max=10))
+    cluster = Cluster(9, config=raft_config(proposal_queue_max=10))
     leader = cluster.wait_for_leader()
     cluster.partition(followers_of(cluster, leader), notice_s=60.0)
     last_index = leader.group().log.last_index
@@ -207,8 +208,7 @@ def test_stopping_the_host_resolves_pending_proposals_and_reads() -> None:
     assert (late.outcome, late.reason) == (Outcome.NOT_APPLIED, "stopped")
 
 
-@pytest.mark.parametrize("name", ["command_bytes_max", "append_batch_bytes_max"])
-def test_no_entry_may_be_larger_than_peers_take(name: str) -> None:
+def test_no_entry_may_be_larger_than_peers_take() -> None:
     """One that was broke every connection of the leader that had it."""
-    with pytest.raises(ValidationError, match=name):
-        RaftConfig.model_validate({name: 8 * 1024**2})
+    with pytest.raises(ValidationError, match="command_bytes_max"):
+        RaftConfig(command_bytes_max=8 * 1024**2)

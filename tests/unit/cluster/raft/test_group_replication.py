@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 from support.raft.raft_cluster import Cluster, Node
+from support.raft.raft_config import raft_config
 
-from quorepo.cluster.raft.interface import Outcome, RaftConfig
+from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import FatalError
 
@@ -182,7 +183,7 @@ def test_follower_with_a_contradicting_log_catches_up(
     batch_bytes: int, delay_s: tuple[float, float]
 ) -> None:
     """S4: with round trips above the heartbeat period, probing and answers ran past each other."""
-    config = RaftConfig(append_batch_bytes_max=batch_bytes, append_inflight_max=4)
+    config = raft_config(append_batch_bytes_max=batch_bytes, append_inflight_max=4)
     cluster = Cluster(5, config=config, delay_s=delay_s)
     old = cluster.wait_for_leader()
     cluster.partition(followers_of(cluster, old))
@@ -203,13 +204,13 @@ def test_follower_with_a_contradicting_log_catches_up(
 
 
 def test_entry_larger_than_the_batch_limit_is_replicated() -> None:
-    cluster = Cluster(6, config=RaftConfig(append_batch_bytes_max=1000))
+    cluster = Cluster(6, config=raft_config(append_batch_bytes_max=1000))
     leader = cluster.wait_for_leader()
     assert cluster.apply(leader, "x" * 100_000).outcome is Outcome.APPLIED
 
 
 def test_stalled_apply_on_a_follower_has_a_bounded_backlog_and_blocks_no_commit() -> None:
-    cluster = Cluster(7, config=RaftConfig(apply_backlog_max=5))
+    cluster = Cluster(7, config=raft_config(apply_backlog_max=5))
     leader = cluster.wait_for_leader()
     slow = followers_of(cluster, leader)[0]
     slow.apply_stalled = True

@@ -20,7 +20,7 @@ from quorepo.rpc.config.node_config import (
     load_peer_credentials,
     section_model,
 )
-from quorepo.rpc.config_reference import UNDOCUMENTED, reference
+from quorepo.rpc.config_reference import reference
 from quorepo.rpc.edge.access.users_file import FileUsers, load_tokens
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import ConfigError, PermissionDenied
@@ -317,7 +317,7 @@ def test_the_reference_documentation_is_that_of_the_model() -> None:
     assert path.read_text(encoding="utf-8") == reference(), hint
 
 
-def test_the_reference_has_every_documented_key_once_and_few_before_the_experts() -> None:
+def test_the_reference_has_every_key_once_and_few_before_the_experts() -> None:
     def keys(model: Any, prefix: str = "") -> Iterator[str]:
         for name, field in model.model_fields.items():
             section = section_model(field.annotation)
@@ -327,12 +327,6 @@ def test_the_reference_has_every_documented_key_once_and_few_before_the_experts(
     first, experts = reference().split("## For experts")
     sections = (text.split("]", 1) for text in first.split("## [")[1:])
     usual = [f"{name}.{key}" for name, text in sections for key in row.findall(text)]
-    assert sorted([*usual, *row.findall(experts), *UNDOCUMENTED]) == sorted(keys(NodeConfig))
+    assert sorted([*usual, *row.findall(experts)]) == sorted(keys(NodeConfig))
     assert len(usual) < 50
     assert "| required |" not in experts
-
-
-def test_the_manual_names_no_undocumented_key() -> None:
-    pages = (Path(__file__).resolve().parents[4] / "docs").glob("*.md")
-    words = set(re.findall(r"\w+\.\w+", " ".join(page.read_text("utf-8") for page in pages)))
-    assert not words.intersection(UNDOCUMENTED)

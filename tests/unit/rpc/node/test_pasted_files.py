@@ -15,7 +15,7 @@ from typing import get_args
 import grpc
 import pytest
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, x25519
+from cryptography.hazmat.primitives.asymmetric import ed25519, x25519
 from support.edge import free_ports
 from support.waiting import eventually
 
@@ -24,7 +24,7 @@ from quorepo.cluster.peer.authority import (
     authority_of_secret,
     issue_listener_certificate,
 )
-from quorepo.cluster.peer.certificates import issue_certificate, key_pem
+from quorepo.cluster.peer.certificates import issue_certificate
 from quorepo.cluster.peer.clients import reloading_server_credentials
 from quorepo.cluster.peer.join_token import make_join_token, read_join_token
 from quorepo.rpc.config.node_config import NodeConfig, load_config, section_model
@@ -62,8 +62,7 @@ SAMPLES = {
     "bootstrap_secret_file": b"quorepo-bootstrap-2:" + b"A" * 43 + b"\n",
     "join_token_file": make_join_token(CA, NOW, datetime.timedelta(days=1)).text.encode() + b"\n",
     "tokens_file": b'admin = "a-token-for-tests-only"\n',
-    "host_key_file": SSH_KEY.private_bytes(PEM, OPENSSH, PLAIN),
-    "host_key_files": key_pem(ec.generate_private_key(ec.SECP384R1())),
+    "host_key_files": SSH_KEY.private_bytes(PEM, OPENSSH, PLAIN),
     "signing_key_file": SSH_KEY.private_bytes(PEM, OPENSSH, PLAIN),
     "signing_key_files": PUBLIC + b"\n",
     ".key_file": b"0f" * 32 + b"\n",
@@ -149,7 +148,7 @@ class Node:
             if f"{store}.key_file" in self.keys:
                 text += f'{store}.url = "{(self.folder / store).as_uri()}"\n'
         text += 'node = {name = "n1", data_dir = "data"}\n'
-        has_ssh = self.state == "signing member" or "ssh.host_key_file" in self.keys
+        has_ssh = self.state == "signing member" or "ssh.host_key_files" in self.keys
         listeners = ["http", "grpc", "metrics", "peer", *["ssh"] * has_ssh]
         for name, port in zip(listeners, free_ports(5), strict=False):
             text += f'listen.{name} = "127.0.0.1:{port}"\n'

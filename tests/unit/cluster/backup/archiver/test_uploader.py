@@ -319,7 +319,8 @@ def test_when_a_base_is_due(node, log, monkeypatch):
             node.tick(led)
         return [stamp.log_index for stamp in log.bases()]
 
-    led = back_up(node.lead(base_entries_min=2))
+    monkeypatch.setattr(led_group, "_BASE_ENTRIES_MIN", 2)
+    led = back_up(node.lead())
     assert after_pushes(led, 3) == [1, 3]
     monkeypatch.setattr(led_group, "_SMALL_BASE_BYTES", 0)  # now the state outweighs its log
     assert after_pushes(led, 1) == [1, 3]
