@@ -488,12 +488,6 @@ def _open_transport(
         settings.data_dir, identity, GROUPS, node.clients, node.end_process, settings.on_change
     )
 
-    async def ask_level(replica_id: str, address: str) -> int:
-        # Without a call if possible: the address may not resolve, although the stream works.
-        if node.levels.has_reached_base(node_of_replica(replica_id)):
-            return BASE_LEVEL
-        return await handshake.level_of(replica_id, address)
-
     def note_connected(peer: str) -> None:
         node.clients.revive(peer)
         late.member_watch().note_connected(peer)
@@ -509,7 +503,7 @@ def _open_transport(
         disks=handshake.disks,
         on_wrong_disk=handshake.refused,
         on_connected=note_connected,
-        levels=PeerLevels(node.levels.own, BASE_LEVEL, ask_level),
+        levels=PeerLevels(node.levels.own, BASE_LEVEL),
     )
     node.tls.subscribers.append(transport.use_credentials)
     transport.listen(*settings.raft_listen)

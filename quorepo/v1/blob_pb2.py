@@ -26,7 +26,7 @@ from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/blob.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"_\n\x0eGetBlobRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"h\n\x0fGetBlobResponse\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x12\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision\"m\n\x0fReadBlobRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0b\n\x03lfs\x18\x04 \x01(\x08\"\xa0\x02\n\x10ReadBlobResponse\x12\x35\n\x06header\x18\x01 \x01(\x0b\x32#.quorepo.v1.ReadBlobResponse.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x37\n\x07trailer\x18\x03 \x01(\x0b\x32$.quorepo.v1.ReadBlobResponse.TrailerH\x00\x1a\\\n\x06Header\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x0f\n\x03lfs\x18\x04 \x01(\x08\x42\x02\x18\x01\x1a\x1f\n\x07Trailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x42\x06\n\x04part\"\x8e\x02\n\x14\x42\x61tchGetBlobsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x34\n\x05items\x18\x02 \x03(\x0b\x32%.quorepo.v1.BatchGetBlobsRequest.Item\x12\x14\n\x06\x63ommit\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x1b\n\x0e\x62lob_bytes_max\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12,\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0f\n\x07grouped\x18\x06 \x01(\x08\x1a\'\n\x04Item\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x12\n\x04path\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x42\x11\n\x0f_blob_bytes_max\"\xd2\x04\n\x15\x42\x61tchGetBlobsResponse\x12:\n\x06header\x18\x01 \x01(\x0b\x32(.quorepo.v1.BatchGetBlobsResponse.HeaderH\x00\x12\x36\n\x04\x62lob\x18\x02 \x01(\x0b\x32&.quorepo.v1.BatchGetBlobsResponse.BlobH\x00\x12\x15\n\x05\x63hunk\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12<\n\x07trailer\x18\x04 \x01(\x0b\x32).quorepo.v1.BatchGetBlobsResponse.TrailerH\x00\x12<\n\x05group\x18\x05 \x01(\x0b\x32+.quorepo.v1.BatchGetBlobsResponse.BlobGroupH\x00\x1a?\n\x06Header\x12\r\n\x05items\x18\x01 \x01(\r\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\x1a\x83\x01\n\x04\x42lob\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x12\n\x04path\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x18\n\x10\x63ontent_left_out\x18\x06 \x01(\x08\x12\x12\n\x04\x64\x61ta\x18\x07 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x1a\x42\n\tBlobGroup\x12\x35\n\x05\x62lobs\x18\x01 \x03(\x0b\x32&.quorepo.v1.BatchGetBlobsResponse.Blob\x1a\x1f\n\x07Trailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x42\x06\n\x04part\"\xc0\x01\n\x10ListBlobsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x14\n\x06\x63ommit\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x12\n\x04path\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x19\n\x11lfs_pointers_only\x18\x06 \x01(\x08\x12,\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x17.quorepo.v1.Consistency\".\n\nLfsPointer\x12\x12\n\noid_sha256\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\"t\n\x08\x42lobInfo\x12\x12\n\x04path\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12\x0c\n\x04mode\x18\x03 \x01(\r\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12+\n\x0blfs_pointer\x18\x05 \x01(\x0b\x32\x16.quorepo.v1.LfsPointer\"\x8b\x01\n\x11ListBlobsResponse\x12#\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.BlobInfo\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08tree_oid\x18\x03 \x01(\t\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision2\xf0\x02\n\x0b\x42lobService\x12O\n\x07GetBlob\x12\x1a.quorepo.v1.GetBlobRequest\x1a\x1b.quorepo.v1.GetBlobResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x12T\n\x08ReadBlob\x12\x1b.quorepo.v1.ReadBlobRequest\x1a\x1c.quorepo.v1.ReadBlobResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x30\x01\x12\x63\n\rBatchGetBlobs\x12 .quorepo.v1.BatchGetBlobsRequest\x1a!.quorepo.v1.BatchGetBlobsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x30\x01\x12U\n\tListBlobs\x12\x1c.quorepo.v1.ListBlobsRequest\x1a\x1d.quorepo.v1.ListBlobsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/blob.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"_\n\x0eGetBlobRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"h\n\x0fGetBlobResponse\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x12\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision\"m\n\x0fReadBlobRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12,\n\x0b\x63onsistency\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0b\n\x03lfs\x18\x04 \x01(\x08\"\x9a\x02\n\x10ReadBlobResponse\x12\x35\n\x06header\x18\x01 \x01(\x0b\x32#.quorepo.v1.ReadBlobResponse.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x37\n\x07trailer\x18\x03 \x01(\x0b\x32$.quorepo.v1.ReadBlobResponse.TrailerH\x00\x1aV\n\x06Header\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.RevisionJ\x04\x08\x04\x10\x05R\x03lfs\x1a\x1f\n\x07Trailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x42\x06\n\x04part\"\x8e\x02\n\x14\x42\x61tchGetBlobsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x34\n\x05items\x18\x02 \x03(\x0b\x32%.quorepo.v1.BatchGetBlobsRequest.Item\x12\x14\n\x06\x63ommit\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x1b\n\x0e\x62lob_bytes_max\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12,\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0f\n\x07grouped\x18\x06 \x01(\x08\x1a\'\n\x04Item\x12\x0b\n\x03oid\x18\x01 \x01(\t\x12\x12\n\x04path\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x42\x11\n\x0f_blob_bytes_max\"\xd2\x04\n\x15\x42\x61tchGetBlobsResponse\x12:\n\x06header\x18\x01 \x01(\x0b\x32(.quorepo.v1.BatchGetBlobsResponse.HeaderH\x00\x12\x36\n\x04\x62lob\x18\x02 \x01(\x0b\x32&.quorepo.v1.BatchGetBlobsResponse.BlobH\x00\x12\x15\n\x05\x63hunk\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12<\n\x07trailer\x18\x04 \x01(\x0b\x32).quorepo.v1.BatchGetBlobsResponse.TrailerH\x00\x12<\n\x05group\x18\x05 \x01(\x0b\x32+.quorepo.v1.BatchGetBlobsResponse.BlobGroupH\x00\x1a?\n\x06Header\x12\r\n\x05items\x18\x01 \x01(\r\x12&\n\x08revision\x18\x02 \x01(\x0b\x32\x14.quorepo.v1.Revision\x1a\x83\x01\n\x04\x42lob\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x12\n\x04path\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x18\n\x10\x63ontent_left_out\x18\x06 \x01(\x08\x12\x12\n\x04\x64\x61ta\x18\x07 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x1a\x42\n\tBlobGroup\x12\x35\n\x05\x62lobs\x18\x01 \x03(\x0b\x32&.quorepo.v1.BatchGetBlobsResponse.Blob\x1a\x1f\n\x07Trailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x42\x06\n\x04part\"\xc0\x01\n\x10ListBlobsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x14\n\x06\x63ommit\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x12\n\x04path\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x19\n\x11lfs_pointers_only\x18\x06 \x01(\x08\x12,\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x17.quorepo.v1.Consistency\".\n\nLfsPointer\x12\x12\n\noid_sha256\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\"t\n\x08\x42lobInfo\x12\x12\n\x04path\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x0b\n\x03oid\x18\x02 \x01(\t\x12\x0c\n\x04mode\x18\x03 \x01(\r\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12+\n\x0blfs_pointer\x18\x05 \x01(\x0b\x32\x16.quorepo.v1.LfsPointer\"\x8b\x01\n\x11ListBlobsResponse\x12#\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x14.quorepo.v1.BlobInfo\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08tree_oid\x18\x03 \x01(\t\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision2\xf0\x02\n\x0b\x42lobService\x12O\n\x07GetBlob\x12\x1a.quorepo.v1.GetBlobRequest\x1a\x1b.quorepo.v1.GetBlobResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x12T\n\x08ReadBlob\x12\x1b.quorepo.v1.ReadBlobRequest\x1a\x1c.quorepo.v1.ReadBlobResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x30\x01\x12\x63\n\rBatchGetBlobs\x12 .quorepo.v1.BatchGetBlobsRequest\x1a!.quorepo.v1.BatchGetBlobsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x30\x01\x12U\n\tListBlobs\x12\x1c.quorepo.v1.ListBlobsRequest\x1a\x1d.quorepo.v1.ListBlobsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,8 +36,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
   _globals['_GETBLOBRESPONSE'].fields_by_name['data']._loaded_options = None
   _globals['_GETBLOBRESPONSE'].fields_by_name['data']._serialized_options = b'\340\204\034\000'
-  _globals['_READBLOBRESPONSE_HEADER'].fields_by_name['lfs']._loaded_options = None
-  _globals['_READBLOBRESPONSE_HEADER'].fields_by_name['lfs']._serialized_options = b'\030\001'
   _globals['_READBLOBRESPONSE_TRAILER'].fields_by_name['sha256']._loaded_options = None
   _globals['_READBLOBRESPONSE_TRAILER'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
   _globals['_READBLOBRESPONSE'].fields_by_name['chunk']._loaded_options = None
@@ -75,33 +73,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READBLOBREQUEST']._serialized_start=291
   _globals['_READBLOBREQUEST']._serialized_end=400
   _globals['_READBLOBRESPONSE']._serialized_start=403
-  _globals['_READBLOBRESPONSE']._serialized_end=691
+  _globals['_READBLOBRESPONSE']._serialized_end=685
   _globals['_READBLOBRESPONSE_HEADER']._serialized_start=558
-  _globals['_READBLOBRESPONSE_HEADER']._serialized_end=650
-  _globals['_READBLOBRESPONSE_TRAILER']._serialized_start=652
-  _globals['_READBLOBRESPONSE_TRAILER']._serialized_end=683
-  _globals['_BATCHGETBLOBSREQUEST']._serialized_start=694
-  _globals['_BATCHGETBLOBSREQUEST']._serialized_end=964
-  _globals['_BATCHGETBLOBSREQUEST_ITEM']._serialized_start=906
-  _globals['_BATCHGETBLOBSREQUEST_ITEM']._serialized_end=945
-  _globals['_BATCHGETBLOBSRESPONSE']._serialized_start=967
-  _globals['_BATCHGETBLOBSRESPONSE']._serialized_end=1561
-  _globals['_BATCHGETBLOBSRESPONSE_HEADER']._serialized_start=1255
-  _globals['_BATCHGETBLOBSRESPONSE_HEADER']._serialized_end=1318
-  _globals['_BATCHGETBLOBSRESPONSE_BLOB']._serialized_start=1321
-  _globals['_BATCHGETBLOBSRESPONSE_BLOB']._serialized_end=1452
-  _globals['_BATCHGETBLOBSRESPONSE_BLOBGROUP']._serialized_start=1454
-  _globals['_BATCHGETBLOBSRESPONSE_BLOBGROUP']._serialized_end=1520
-  _globals['_BATCHGETBLOBSRESPONSE_TRAILER']._serialized_start=652
-  _globals['_BATCHGETBLOBSRESPONSE_TRAILER']._serialized_end=683
-  _globals['_LISTBLOBSREQUEST']._serialized_start=1564
-  _globals['_LISTBLOBSREQUEST']._serialized_end=1756
-  _globals['_LFSPOINTER']._serialized_start=1758
-  _globals['_LFSPOINTER']._serialized_end=1804
-  _globals['_BLOBINFO']._serialized_start=1806
-  _globals['_BLOBINFO']._serialized_end=1922
-  _globals['_LISTBLOBSRESPONSE']._serialized_start=1925
-  _globals['_LISTBLOBSRESPONSE']._serialized_end=2064
-  _globals['_BLOBSERVICE']._serialized_start=2067
-  _globals['_BLOBSERVICE']._serialized_end=2435
+  _globals['_READBLOBRESPONSE_HEADER']._serialized_end=644
+  _globals['_READBLOBRESPONSE_TRAILER']._serialized_start=646
+  _globals['_READBLOBRESPONSE_TRAILER']._serialized_end=677
+  _globals['_BATCHGETBLOBSREQUEST']._serialized_start=688
+  _globals['_BATCHGETBLOBSREQUEST']._serialized_end=958
+  _globals['_BATCHGETBLOBSREQUEST_ITEM']._serialized_start=900
+  _globals['_BATCHGETBLOBSREQUEST_ITEM']._serialized_end=939
+  _globals['_BATCHGETBLOBSRESPONSE']._serialized_start=961
+  _globals['_BATCHGETBLOBSRESPONSE']._serialized_end=1555
+  _globals['_BATCHGETBLOBSRESPONSE_HEADER']._serialized_start=1249
+  _globals['_BATCHGETBLOBSRESPONSE_HEADER']._serialized_end=1312
+  _globals['_BATCHGETBLOBSRESPONSE_BLOB']._serialized_start=1315
+  _globals['_BATCHGETBLOBSRESPONSE_BLOB']._serialized_end=1446
+  _globals['_BATCHGETBLOBSRESPONSE_BLOBGROUP']._serialized_start=1448
+  _globals['_BATCHGETBLOBSRESPONSE_BLOBGROUP']._serialized_end=1514
+  _globals['_BATCHGETBLOBSRESPONSE_TRAILER']._serialized_start=646
+  _globals['_BATCHGETBLOBSRESPONSE_TRAILER']._serialized_end=677
+  _globals['_LISTBLOBSREQUEST']._serialized_start=1558
+  _globals['_LISTBLOBSREQUEST']._serialized_end=1750
+  _globals['_LFSPOINTER']._serialized_start=1752
+  _globals['_LFSPOINTER']._serialized_end=1798
+  _globals['_BLOBINFO']._serialized_start=1800
+  _globals['_BLOBINFO']._serialized_end=1916
+  _globals['_LISTBLOBSRESPONSE']._serialized_start=1919
+  _globals['_LISTBLOBSRESPONSE']._serialized_end=2058
+  _globals['_BLOBSERVICE']._serialized_start=2061
+  _globals['_BLOBSERVICE']._serialized_end=2429
 # @@protoc_insertion_point(module_scope)

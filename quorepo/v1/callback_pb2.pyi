@@ -86,9 +86,7 @@ class SetCallbackRequest(_message.Message):
     secret: _builtins.str
     """signs the requests; 16 to 1,024 characters"""
     replace: _builtins.bool
-    """Needed to omit the stored callback's `renames`, its shorter `remember_s`, or with `fail_open` its longer `timeout_s`.
-    It needs no level, because nodes of 0.14.0 drop them anyway.
-    """
+    """Needed to omit the stored callback's `renames`, its shorter `remember_s`, or with `fail_open` its longer `timeout_s`."""
     @_builtins.property
     def callback(self) -> Global___Callback: ...
     def __init__(

@@ -833,7 +833,7 @@ class MergeRequest(_message.Message):
     """merges commits without a common ancestor; else FAILED_PRECONDITION"""
     accept_protected_files: _builtins.bool
     """Lets a file editor take changes of protected files from `foreign`, or from commits that none of the rule's refs has;
-    else PERMISSION_DENIED. A fork's own source does not need it. It needs no level, because nodes of 0.14.0 take them anyway.
+    else PERMISSION_DENIED. A fork's own source does not need it.
     """
     ignore_folder_moves: _builtins.bool
     """Leaves a new file in a folder that the other side has moved; else FAILED_PRECONDITION, as git reports a conflict."""

@@ -26,7 +26,7 @@ from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/rule.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xb5\x03\n\x04Rule\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x13\n\x0bref_pattern\x18\x02 \x01(\t\x12\x10\n\x08no_force\x18\x03 \x01(\x08\x12\x11\n\tno_delete\x18\x04 \x01(\x08\x12\x0f\n\x07pushers\x18\x05 \x03(\t\x12\x16\n\x0emax_file_bytes\x18\x06 \x01(\x04\x12\x16\n\x0emax_push_bytes\x18\x07 \x01(\x04\x12\x1c\n\x14max_repository_bytes\x18\x08 \x01(\x04\x12\x17\n\x0fmax_total_bytes\x18< \x01(\x04\x12\x18\n\x10max_repositories\x18= \x01(\x04\x12\x14\n\x0cno_callbacks\x18\x46 \x01(\x08\x12\x13\n\x0bno_webhooks\x18G \x01(\x08\x12\x12\n\nno_mirrors\x18H \x01(\x08\x12\x12\n\nclose_past\x18I \x01(\x08\x12\r\n\x05owner\x18J \x01(\t\x12\x10\n\x08set_from\x18K \x01(\t\x12\x1a\n\x12require_signatures\x18P \x01(\x08\x12\x14\n\x0csign_commits\x18Q \x01(\x08\x12\x17\n\x0fprotected_files\x18Z \x03(\t\x12\x14\n\x0c\x66ile_editors\x18[ \x03(\t\"\x98\x02\n\x0eSetRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x1e\n\x04rule\x18\x02 \x01(\x0b\x32\x10.quorepo.v1.Rule\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12-\n\x0frule_with_quota\x18< \x01(\x0b\x32\x10.quorepo.v1.RuleB\x02\x18\x01\x12+\n\rrule_with_ban\x18\x46 \x01(\x0b\x32\x10.quorepo.v1.RuleB\x02\x18\x01\x12\x32\n\x14rule_with_signatures\x18P \x01(\x0b\x32\x10.quorepo.v1.RuleB\x02\x18\x01\x12\x31\n\x0frule_with_files\x18Z \x01(\x0b\x32\x10.quorepo.v1.RuleB\x06\x18\x01\xe8\x84\x1c\x0f\"J\n\x11RemoveRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x13\n\x0bref_pattern\x18\x03 \x01(\t\"G\n\x10ListRulesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListRulesResponse\x12\x1f\n\x05rules\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.Rule\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"*\n\x14GetCommitKeysRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\",\n\x15GetCommitKeysResponse\x12\x13\n\x0bpublic_keys\x18\x01 \x03(\t\"#\n\x13GetPathUsageRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\"\xa9\x01\n\x14GetPathUsageResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x14\n\x0crepositories\x18\x02 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x12\n\npack_bytes\x18\x04 \x01(\x04\x12\x11\n\tlfs_bytes\x18\x05 \x01(\x04\x12\x17\n\x0fmax_total_bytes\x18\x06 \x01(\x04\x12\x18\n\x10max_repositories\x18\x07 \x01(\x04\x32\xcc\x03\n\x0bRuleService\x12L\n\x07SetRule\x12\x1a.quorepo.v1.SetRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveRule\x12\x1d.quorepo.v1.RemoveRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\tListRules\x12\x1c.quorepo.v1.ListRulesRequest\x1a\x1d.quorepo.v1.ListRulesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\rGetCommitKeys\x12 .quorepo.v1.GetCommitKeysRequest\x1a!.quorepo.v1.GetCommitKeysResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\x0cGetPathUsage\x12\x1f.quorepo.v1.GetPathUsageRequest\x1a .quorepo.v1.GetPathUsageResponse\"\x0e\x90\x02\x01\xe2\x84\x1c\x07\x08\x01\x10\x00\x18\xd8\x04\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/rule.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xb5\x03\n\x04Rule\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x13\n\x0bref_pattern\x18\x02 \x01(\t\x12\x10\n\x08no_force\x18\x03 \x01(\x08\x12\x11\n\tno_delete\x18\x04 \x01(\x08\x12\x0f\n\x07pushers\x18\x05 \x03(\t\x12\x16\n\x0emax_file_bytes\x18\x06 \x01(\x04\x12\x16\n\x0emax_push_bytes\x18\x07 \x01(\x04\x12\x1c\n\x14max_repository_bytes\x18\x08 \x01(\x04\x12\x17\n\x0fmax_total_bytes\x18< \x01(\x04\x12\x18\n\x10max_repositories\x18= \x01(\x04\x12\x14\n\x0cno_callbacks\x18\x46 \x01(\x08\x12\x13\n\x0bno_webhooks\x18G \x01(\x08\x12\x12\n\nno_mirrors\x18H \x01(\x08\x12\x12\n\nclose_past\x18I \x01(\x08\x12\r\n\x05owner\x18J \x01(\t\x12\x10\n\x08set_from\x18K \x01(\t\x12\x1a\n\x12require_signatures\x18P \x01(\x08\x12\x14\n\x0csign_commits\x18Q \x01(\x08\x12\x17\n\x0fprotected_files\x18Z \x03(\t\x12\x14\n\x0c\x66ile_editors\x18[ \x03(\t\"\xe8\x01\n\x0eSetRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x1e\n\x04rule\x18\x02 \x01(\x0b\x32\x10.quorepo.v1.Rule\x12\x0f\n\x07replace\x18\x03 \x01(\x08\x12\x32\n\x14rule_with_signatures\x18P \x01(\x0b\x32\x10.quorepo.v1.RuleB\x02\x18\x01\x12\x31\n\x0frule_with_files\x18Z \x01(\x0b\x32\x10.quorepo.v1.RuleB\x06\x18\x01\xe8\x84\x1c\x0fJ\x04\x08<\x10=J\x04\x08\x46\x10GR\x0frule_with_quotaR\rrule_with_ban\"J\n\x11RemoveRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x13\n\x0bref_pattern\x18\x03 \x01(\t\"G\n\x10ListRulesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListRulesResponse\x12\x1f\n\x05rules\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.Rule\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"*\n\x14GetCommitKeysRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\",\n\x15GetCommitKeysResponse\x12\x13\n\x0bpublic_keys\x18\x01 \x03(\t\"#\n\x13GetPathUsageRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\"\xa9\x01\n\x14GetPathUsageResponse\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x14\n\x0crepositories\x18\x02 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x12\n\npack_bytes\x18\x04 \x01(\x04\x12\x11\n\tlfs_bytes\x18\x05 \x01(\x04\x12\x17\n\x0fmax_total_bytes\x18\x06 \x01(\x04\x12\x18\n\x10max_repositories\x18\x07 \x01(\x04\x32\xcc\x03\n\x0bRuleService\x12L\n\x07SetRule\x12\x1a.quorepo.v1.SetRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveRule\x12\x1d.quorepo.v1.RemoveRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\tListRules\x12\x1c.quorepo.v1.ListRulesRequest\x1a\x1d.quorepo.v1.ListRulesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\rGetCommitKeys\x12 .quorepo.v1.GetCommitKeysRequest\x1a!.quorepo.v1.GetCommitKeysResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\x0cGetPathUsage\x12\x1f.quorepo.v1.GetPathUsageRequest\x1a .quorepo.v1.GetPathUsageResponse\"\x0e\x90\x02\x01\xe2\x84\x1c\x07\x08\x01\x10\x00\x18\xd8\x04\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,10 +34,6 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.rule_pb2', _glob
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
-  _globals['_SETRULEREQUEST'].fields_by_name['rule_with_quota']._loaded_options = None
-  _globals['_SETRULEREQUEST'].fields_by_name['rule_with_quota']._serialized_options = b'\030\001'
-  _globals['_SETRULEREQUEST'].fields_by_name['rule_with_ban']._loaded_options = None
-  _globals['_SETRULEREQUEST'].fields_by_name['rule_with_ban']._serialized_options = b'\030\001'
   _globals['_SETRULEREQUEST'].fields_by_name['rule_with_signatures']._loaded_options = None
   _globals['_SETRULEREQUEST'].fields_by_name['rule_with_signatures']._serialized_options = b'\030\001'
   _globals['_SETRULEREQUEST'].fields_by_name['rule_with_files']._loaded_options = None
@@ -55,21 +51,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RULE']._serialized_start=89
   _globals['_RULE']._serialized_end=526
   _globals['_SETRULEREQUEST']._serialized_start=529
-  _globals['_SETRULEREQUEST']._serialized_end=809
-  _globals['_REMOVERULEREQUEST']._serialized_start=811
-  _globals['_REMOVERULEREQUEST']._serialized_end=885
-  _globals['_LISTRULESREQUEST']._serialized_start=887
-  _globals['_LISTRULESREQUEST']._serialized_end=958
-  _globals['_LISTRULESRESPONSE']._serialized_start=960
-  _globals['_LISTRULESRESPONSE']._serialized_end=1037
-  _globals['_GETCOMMITKEYSREQUEST']._serialized_start=1039
-  _globals['_GETCOMMITKEYSREQUEST']._serialized_end=1081
-  _globals['_GETCOMMITKEYSRESPONSE']._serialized_start=1083
-  _globals['_GETCOMMITKEYSRESPONSE']._serialized_end=1127
-  _globals['_GETPATHUSAGEREQUEST']._serialized_start=1129
-  _globals['_GETPATHUSAGEREQUEST']._serialized_end=1164
-  _globals['_GETPATHUSAGERESPONSE']._serialized_start=1167
-  _globals['_GETPATHUSAGERESPONSE']._serialized_end=1336
-  _globals['_RULESERVICE']._serialized_start=1339
-  _globals['_RULESERVICE']._serialized_end=1799
+  _globals['_SETRULEREQUEST']._serialized_end=761
+  _globals['_REMOVERULEREQUEST']._serialized_start=763
+  _globals['_REMOVERULEREQUEST']._serialized_end=837
+  _globals['_LISTRULESREQUEST']._serialized_start=839
+  _globals['_LISTRULESREQUEST']._serialized_end=910
+  _globals['_LISTRULESRESPONSE']._serialized_start=912
+  _globals['_LISTRULESRESPONSE']._serialized_end=989
+  _globals['_GETCOMMITKEYSREQUEST']._serialized_start=991
+  _globals['_GETCOMMITKEYSREQUEST']._serialized_end=1033
+  _globals['_GETCOMMITKEYSRESPONSE']._serialized_start=1035
+  _globals['_GETCOMMITKEYSRESPONSE']._serialized_end=1079
+  _globals['_GETPATHUSAGEREQUEST']._serialized_start=1081
+  _globals['_GETPATHUSAGEREQUEST']._serialized_end=1116
+  _globals['_GETPATHUSAGERESPONSE']._serialized_start=1119
+  _globals['_GETPATHUSAGERESPONSE']._serialized_end=1288
+  _globals['_RULESERVICE']._serialized_start=1291
+  _globals['_RULESERVICE']._serialized_end=1751
 # @@protoc_insertion_point(module_scope)

@@ -12,7 +12,7 @@ from released.program import OURS, Program, only_the_last_release
 
 SURFACE = str(Path(__file__).with_name("surface.py"))
 # Each has its upgrade step in the changelog. Empty this list when a version begins.
-INTENDED_BREAKS = ["commands: no 'quorepo cluster promote' any more"]
+INTENDED_BREAKS = []
 
 
 def surface(program: Program) -> dict[str, Any]:
@@ -33,8 +33,7 @@ def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
     """By test_last_release.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
-        "cluster promote",  # needs a second site: system/cluster/backup/test_second_site.py
-        "cluster take-over",  # the same
+        "cluster take-over",  # needs a second site: system/cluster/backup/test_second_site.py
         "node export",  # needs a stopped node: system/rpc/cli/test_node_export.py
         "mcp",  # a server: edge/cli/test_cli_mcp.py
         "config schema",  # test_configuration.py has a value for each key of it

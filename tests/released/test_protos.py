@@ -11,6 +11,13 @@ from pathlib import Path
 from released.program import ROOT, Program, only_the_last_release
 
 BUF = Path(sys.executable).parent / "buf"
+# Fields that the release had deprecated, and its manual omits. Empty this when a version begins.
+DELETED = [
+    ("blob", "Header", "lfs", 4),
+    ("repository", "Header", "lfs", 4),
+    ("rule", "SetRuleRequest", "rule_with_quota", 60),
+    ("rule", "SetRuleRequest", "rule_with_ban", 70),
+]
 
 
 def breaks(protos: Path, released: Program) -> str:
@@ -25,7 +32,12 @@ def breaks(protos: Path, released: Program) -> str:
 
 @only_the_last_release
 def test_nothing_breaks(released: Program) -> None:
-    assert breaks(ROOT, released) == ""
+    complaints = breaks(ROOT, released).splitlines()
+    assert [re.sub(r":\d+:\d+:", ": ", one) for one in complaints] == [
+        f'protos/quorepo/v1/{file}.proto: Previously present field "{number}" with name "{name}" '
+        f'on message "{message}" was deleted.'
+        for file, message, name, number in DELETED
+    ]
 
 
 @only_the_last_release

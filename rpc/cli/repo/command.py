@@ -325,12 +325,12 @@ def info(path: str, settings: Settings) -> None:
     """
     with api_client(settings) as client:
         repository = client.repositories.get(path)
-        has_sizes = repository.lfs_file_count is not None  # nodes of 0.14.0 send none
-        size = repository if has_sizes else client.repositories.size(path)
 
     document = _document(repository)
     document.update(
-        pack_bytes=size.pack_bytes, lfs_bytes=size.lfs_bytes, lfs_file_count=size.lfs_file_count
+        pack_bytes=repository.pack_bytes,
+        lfs_bytes=repository.lfs_bytes,
+        lfs_file_count=repository.lfs_file_count,
     )
     document["past_open"] = repository.past_open
     document.update(http_url=repository.http_url, ssh_url=repository.ssh_url)
@@ -339,8 +339,8 @@ def info(path: str, settings: Settings) -> None:
 
     if settings.output == "table":
         # Scripts may parse the lines above, so the explanations are lines of their own.
-        packs = size_text(size.pack_bytes)
-        document["size"] = f"{packs} in packs, {size_text(size.lfs_bytes)} in LFS files"
+        packs = size_text(repository.pack_bytes)
+        document["size"] = f"{packs} in packs, {size_text(repository.lfs_bytes)} in LFS files"
         role = "read" if repository.past_open else "write"
         document["earlier_states"] = f"reading PATH.git/at/MOMENT needs the role '{role}'"
     emit_one(document, settings.output)

@@ -7,8 +7,7 @@ Apply stores it with each result. It has up to three parts, in this order:
     whole   8 bytes  the same for all messages, however their content was split
 
 A stream has no `whole` before its end. The *short form* has only `exact`, and stands for a request
-whose three digests are equal. Nodes of 0.14.0 write that form for every request, and compare
-digests as a whole. So below `LONG_FORM_LEVEL`, only a request that needs the long form stores it.
+whose three digests are equal. We store the long form, but older results may have the short one.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ import hashlib
 
 from quorepo.cluster.state.machine.commands import EXACT_DIGEST_BYTES
 
-LONG_FORM_LEVEL = 17
 _PART_BYTES = 8
 
 
@@ -60,6 +58,6 @@ def is_other_request(stored: bytes, asked: bytes) -> bool:
     """Returns whether a stored result's digest proves that it belongs to a different request."""
     if not stored or not asked or is_same_request(stored, asked):
         return False
-    # A node of 0.14.0 may have stored this very request, with another token or other chunks.
+    # An older release may have stored this very request, with another token or other chunks.
     may_vary = long_form(asked) != long_form(asked[:EXACT_DIGEST_BYTES])
     return not (may_vary and len(stored) == EXACT_DIGEST_BYTES)

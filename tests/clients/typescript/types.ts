@@ -11,7 +11,7 @@ client.operation.merge(merge);
 client.operation.commitFiles(parts);
 client.repository.forkRepository(create(quorepo.ForkRepositoryRequestSchema));
 client.repository.forkRepository({ path: "a", forkTarget: { path: "b", separate: true } });
-client.rule.setRule({ ruleWithQuota: { maxRepositories: 1n } });
+client.rule.setRule({ ruleWithSignatures: { maxRepositories: 1n } });
 client.access.mintToken({ limited: { path: "a", refs: ["main"] } });
 client.operation.merge({ destination: { ref: "refs/heads/a" }, foreign: { repository: "b" } });
 

@@ -1,4 +1,4 @@
-"""A caller's different request under its own used id is refused, also while the level is held."""
+"""A caller's different request under its own used id is refused, and so is any other user's."""
 
 import hashlib
 
@@ -7,24 +7,15 @@ import pytest
 from support.access import unique
 from support.api.api_calls import Call, invoke
 from support.edge import TOKEN
-from support.grpc_api import serving_api
-from support.levels import starting_at
 from support.load.operators import ADA
 
 from quorepo import errors
-from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
 from quorepo.rpc.edge.request.request_context import RequestContext
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction
 from quorepo.v1 import operation_pb2, ref_pb2, repository_pb2
 
 REUSED = "the request id belongs to another request"
-
-
-@pytest.fixture(scope="module", params=[BASE_LEVEL, LEVEL])
-def api(request, tmp_path_factory):
-    with starting_at(request.param), serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        yield api
 
 
 @pytest.fixture
@@ -156,13 +147,11 @@ def test_a_retry_may_have_other_chunks_another_token_or_another_batch(api, clien
     assert client.refs.exists(app, "refs/heads/new")
 
 
-def test_the_stored_digest_begins_as_that_of_0_14_0_and_is_no_longer_under_the_hold(api, team):
-    """Nodes of 0.14.0 compare it with their own."""
+def test_the_stored_digest_is_the_one_that_the_last_release_compares(api, team):
     request = repository_pb2.CreateRepositoryRequest(request_id=str(new_request_uuid()), path=team)
     api.call(api.repositories.CreateRepository, request)
 
     action = hashlib.sha256(b"CreateRepository").digest()[:16]
     exact = hashlib.sha256(action + request.SerializeToString()).digest()[:16]
     command = [one for one in api.under_test.core.commands if one.HasField("create_repository")][-1]
-    is_held = api.under_test.edge.replica.directory.level == BASE_LEVEL
-    assert command.request_digest == (exact if is_held else exact + 2 * exact[:8])
+    assert command.request_digest == exact + 2 * exact[:8]

@@ -45,7 +45,6 @@ from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.client_address import FORWARDED_FOR, TrustedProxies
-from quorepo.rpc.edge.request.damage import skipped_if_unavailable
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.record import Change
@@ -56,7 +55,6 @@ from quorepo.rpc.edge.request.request_context import (
     required_request,
     user_served,
 )
-from quorepo.rpc.edge.request.request_digest import LONG_FORM_LEVEL
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.request_ids import new_request_uuid
@@ -424,8 +422,6 @@ class Methods(grpc.GenericRpcHandler):
         if facts.name in _WAITING_METHODS:
             ctx.phases.enter("idle", time.perf_counter())
         ctx.is_read = facts.audited_as_read
-        with skipped_if_unavailable():  # the short form is valid at every level
-            ctx.stores_long_digest = facts.changes and self._directory.level >= LONG_FORM_LEVEL
         ctx.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return ctx
 

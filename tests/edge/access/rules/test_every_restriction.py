@@ -6,14 +6,11 @@ import uuid
 from unittest.mock import Mock
 
 import pytest
-from support.edge import TOKEN
 from support.grpc_api import serving_api
-from support.levels import starting_at
 from support.ssh import make_key
 
-import quorepo
 from quorepo import errors
-from quorepo.cluster.state.levels import BASE_LEVEL, LEVEL
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.rpc.common import option_levels
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS
 from quorepo.rpc.edge.grpc.services.access.rule_service import RuleService
@@ -99,7 +96,7 @@ def test_a_listed_rule_can_be_set_again(admin, team, name):
     assert not [warning for warning in change.warnings if "drops" in warning]
 
 
-@pytest.mark.parametrize("kind", ["quota", "ban", "signatures", "files"])
+@pytest.mark.parametrize("kind", ["signatures", "files"])
 def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
     rule = Rule(path=team, ref_pattern="*", max_repositories=5, protected_files=["a"])
 
@@ -111,58 +108,42 @@ def test_a_deprecated_field_takes_a_rule_like_the_field_rule(admin, team, kind):
 
 
 @pytest.mark.parametrize("name", RESTRICTIONS)
-def test_the_client_sends_a_rule_in_a_field_where_0_14_0_takes_it(admin, team, name, monkeypatch):
+def test_the_client_sends_every_rule_in_the_field_rule(admin, team, name, monkeypatch):
     unary = Mock(wraps=admin._calls.unary)
     monkeypatch.setattr(admin._calls, "unary", unary)
 
-    admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}))
+    admin.rules.set(team, "*", **{name: example(name)}, **NEEDS.get(name, {}), replace=True)
 
     [request] = unary.call_args.args
-    if name in ("protected_files", "file_editors"):
-        assert request.HasField("rule_with_files")
-    else:
-        assert request.HasField("rule" if name in ORIGINAL else "rule_with_signatures")
+    assert [field.name for field, _ in request.ListFields() if field.message_type] == ["rule"]
 
 
-# The released restrictions decide which field of the request holds the rule.
-BESIDE_RELEASED = pytest.mark.parametrize(
-    "released",
-    [{"no_force": True}, {"no_mirrors": True}, {"protected_files": "a"}],
-    ids=lambda released: next(iter(released)),
-)
-
-
-@BESIDE_RELEASED
-def test_an_older_node_refuses_a_rule_with_a_new_field(admin, team, make_new, released):
+def test_an_older_node_refuses_a_rule_with_a_new_field(admin, team, make_new):
     make_new("no_delete", LEVEL + 1)
 
     with pytest.raises(errors.ApiError) as refusal:
-        admin.rules.set(team, "*", no_delete=True, **released)
+        admin.rules.set(team, "*", no_delete=True, no_force=True)
 
     assert refusal.value.reason == "NODE_TOO_OLD"
     assert not [rule for rule in admin.rules.list(team) if rule.path == team]
-    admin.rules.set(team, "*", **released)
+    admin.rules.set(team, "*", no_force=True)
 
 
-@BESIDE_RELEASED
-def test_no_older_node_applies_a_rule_with_a_new_field(api, admin, team, make_new, released):
+def test_no_older_node_applies_a_rule_with_a_new_field(api, admin, team, make_new):
     make_new("no_delete", LEVEL)
 
-    admin.rules.set(team, "*", no_delete=True, **released)
+    admin.rules.set(team, "*", no_delete=True, no_force=True)
 
     assert api.under_test.core.commands[-1].level == LEVEL
 
 
-@BESIDE_RELEASED
-def test_an_older_client_cannot_drop_a_new_field_by_listing_and_setting(
-    admin, team, make_new, released
-):
+def test_an_older_client_cannot_drop_a_new_field_by_listing_and_setting(admin, team, make_new):
     make_new("no_delete", LEVEL)
-    admin.rules.set(team, "*", no_delete=True, **released)
+    admin.rules.set(team, "*", no_delete=True, no_force=True)
     before = list(admin.rules.list(team))
 
     with pytest.raises(errors.ApiError, match="no_delete"):
-        admin.rules.set(team, "*", **released)  # all that it saw in the listing
+        admin.rules.set(team, "*", no_force=True)  # all that it saw in the listing
 
     assert list(admin.rules.list(team)) == before
 
@@ -208,22 +189,3 @@ def test_a_restriction_that_is_set_during_the_check_is_not_dropped(admin, team, 
         admin.rules.set(team, "*", max_file_bytes=1)
 
     assert listed(admin, team).no_force
-
-
-def test_a_rule_is_replaced_on_request_before_the_upgrade_is_finished(tmp_path, monkeypatch):
-    with (
-        starting_at(BASE_LEVEL),
-        serving_api(tmp_path) as api,
-        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as admin,
-    ):
-        admin.rules.set("team/", "*", no_force=True, protected_files="a")
-        with pytest.raises(errors.ApiError, match="protected_files"):
-            admin.rules.set("team/", "*", no_force=True)
-        unary = Mock(wraps=admin._calls.unary)
-        monkeypatch.setattr(admin._calls, "unary", unary)
-
-        admin.rules.set("team/", "*", no_force=True, replace=True)
-
-        assert unary.call_args.args[0].HasField("rule_with_files")  # as 0.14.0 needs it
-        assert not listed(admin, "team/").protected_files
-        assert max(command.level for command in api.under_test.core.commands) == BASE_LEVEL

@@ -115,7 +115,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 size, chunks = 0, self._blob_chunks.of(view, oid, 0)
             yield blob_pb2.ReadBlobResponse(
                 header=blob_pb2.ReadBlobResponse.Header(
-                    oid=oid.hex(), size=size, revision=revision_message(view), lfs=request.lfs
+                    oid=oid.hex(), size=size, revision=revision_message(view)
                 )
             )
             async for chunk in chunks:

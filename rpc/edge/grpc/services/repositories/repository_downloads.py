@@ -77,7 +77,6 @@ class DownloadCalls:
             header=repository_pb2.GetArchiveResponse.Header(
                 commit_oid=stream.comment,
                 tree_oid=stream.tree.hex(),
-                lfs=request.lfs,
                 revision=revision_message(view),
             )
         )
