@@ -281,8 +281,7 @@ class OutcomeUnknown(QuorepoError):
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 # A read met a bad sector, or a wrong checksum of the file system. 117 is Linux's EUCLEAN.
 BAD_BLOCK = frozenset({errno.EIO, errno.EBADMSG, errno.EILSEQ, errno.ENODATA, 117})
-_EUCLEAN = getattr(errno, "EUCLEAN", errno.EIO)  # only Linux has it
-_DISK_FAILED = frozenset({errno.EIO, errno.EROFS, _EUCLEAN, errno.ENODEV, errno.ENXIO})
+_DISK_FAILED = BAD_BLOCK | {errno.EROFS, errno.ENODEV, errno.ENXIO}
 
 
 class FatalError(BaseException):

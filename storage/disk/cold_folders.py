@@ -20,6 +20,7 @@ from quorepo.storage.disk.layout import (
     derived_path,
     fsync_dir,
 )
+from quorepo.storage.disk.presence import exists, is_dir, matching
 from quorepo.storage.failpoints import failpoint
 
 _PACKS = "objects/pack"
@@ -29,7 +30,7 @@ _SETTINGS = {"HEAD", "config"}
 def folder_of(layout: GroupLayout, repository_id: str) -> Path:
     """Returns the repository's folder, which is in retired/ if the repository is deleted."""
     home = layout.repository(repository_id)
-    return home if home.is_dir() else layout.retired / home.name
+    return home if is_dir(home) else layout.retired / home.name
 
 
 def last_uses(layout: GroupLayout) -> Iterator[tuple[float, str]]:
@@ -53,7 +54,7 @@ def last_use_path(layout: GroupLayout, repository_id: str) -> Path:
 def pack_sizes(folder: Path) -> dict[bytes, int]:
     """Returns the size of each pack, including its index, in a repository's folder, by digest."""
     sizes: dict[bytes, int] = {}
-    for path in (folder / _PACKS).glob("pack-*"):
+    for path in matching(folder / _PACKS, "pack-*"):
         with contextlib.suppress(ValueError, FileNotFoundError):
             digest = bytes.fromhex(path.stem.removeprefix("pack-"))
             sizes[digest] = sizes.get(digest, 0) + path.stat().st_size
@@ -71,10 +72,19 @@ def evict_packs(folder: Path, digests: Collection[bytes]) -> None:
         for path in (pack.with_suffix(".idx"), pack, *derived):
             failpoint("tier.evict.before_unlink")
             path.unlink(missing_ok=True)
-    if folder.is_dir() and not any(set(names) - _SETTINGS for _, _, names in os.walk(folder)):
+    if is_dir(folder) and not _holds_data(folder):
         aside = folder.with_suffix(".tmp")  # a folder with its final name must be complete
-        if aside.exists():
+        if exists(aside):
             shutil.rmtree(aside)
         folder.rename(aside)
         fsync_dir(aside.parent)
         shutil.rmtree(aside)
+
+
+def _holds_data(folder: Path) -> bool:
+    """Returns whether a repository's folder has any file but its settings."""
+
+    def fail(error: OSError) -> None:
+        raise error
+
+    return any(set(names) - _SETTINGS for _, _, names in os.walk(folder, onerror=fail))

@@ -24,6 +24,7 @@ from quorepo.storage.disk.layout import (
     relative_pack_paths,
 )
 from quorepo.storage.disk.links import link_or_copy
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -69,12 +70,12 @@ def make_forks(
     sources: dict[str, str] = {}  # of the forks made here, whose own folders are not finished yet
     for fork in forks:
         home = layout.repository(fork.repository_id)
-        if home.exists() or (layout.retired / home.name).exists():
+        if exists(home, on_error=True) or exists(layout.retired / home.name, on_error=True):
             continue
 
         source_id = sources.get(fork.source_id, fork.source_id)
         peeled = layout.repository(source_id) / _PEELED
-        has_peeled = peeled.exists()
+        has_peeled = exists(peeled, on_error=False)
         if not (fork.digests or has_peeled):
             continue
 

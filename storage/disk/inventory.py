@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
+from quorepo.storage.disk.presence import exists
 
 
 def retired_packs(layout: GroupLayout) -> set[bytes]:
@@ -43,10 +44,10 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
 def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
     """Returns whether a repository has both the pack and its index on disk; `parent` is the folder
     that holds the repositories. Uses strings, because callers check every pack of a node, and a
-    Path costs more than the disk access.
+    Path costs more than the disk access. An unreadable inode counts as missing, to be repaired.
     """
     stem = f"{pack_folder(parent, repository_id)}/pack-{digest.hex()}"
-    return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
+    return exists(f"{stem}.pack", on_error=False) and exists(f"{stem}.idx", on_error=False)
 
 
 def repository_packs(

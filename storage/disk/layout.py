@@ -19,6 +19,9 @@ these files durably.
 
 This module decides where each file is, and a move is durable when the call returns. Every function
 is idempotent: apply repeats them after a crash. OSError passes through; apply treats it as fatal.
+
+So a pack or a repository with an unreadable inode counts as absent wherever that loses nothing: a
+missing pack is fetched again, and the next start retires what was left in place.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from pathlib import Path
 
 from quorepo.storage.disk.links import link_or_copy
+from quorepo.storage.disk.presence import exists, is_dir, matching
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.errors import BAD_BLOCK
 from quorepo.storage.failpoints import failpoint
@@ -260,12 +264,12 @@ def ensure_repository(
     here only makes the folder a repository.
     """
     repository = layout.repository(repository_id)
-    if repository.is_dir():
+    if is_dir(repository):
         # It may have been renamed into place by a process that died before the fsync.
         fsync_dir(layout.repositories)
         return
     retired = layout.retired / repository.name
-    if retired.is_dir():
+    if is_dir(retired, on_error=False):
         if deleted:
             return
         # The state was rolled back to before the deletion: replayed entries need these packs.
@@ -286,9 +290,9 @@ def ensure_repositories(
     new: dict[Path, ObjectFormat] = {}
     for repository_id, object_format in formats.items():
         repository = layout.repository(repository_id)
-        if repository.is_dir():
+        if is_dir(repository):
             continue
-        if (layout.retired / repository.name).is_dir():
+        if is_dir(layout.retired / repository.name, on_error=False):
             ensure_repository(layout, repository_id, object_format)
         else:
             new[repository] = object_format
@@ -320,7 +324,7 @@ def begin_repository(home: Path) -> Path:
     """Creates a repository's empty folders under a temporary name, and returns that path. Only a
     complete repository gets its final name."""
     building = home.with_suffix(".tmp")
-    if building.exists():
+    if exists(building):
         shutil.rmtree(building)
     for folder in _FOLDERS:
         os.mkdir(f"{building}/{folder}", 0o700)
@@ -375,7 +379,7 @@ def move_pack(
     likely = _likely_folders(layout, holders)
     for source, target in zip(layout.quarantine_paths(digest), targets, strict=True):
         failpoint("layout.promote.before_rename")
-        if target.exists():
+        if exists(target, on_error=False):
             source.unlink(missing_ok=True)
             continue
         try:
@@ -385,7 +389,7 @@ def move_pack(
             likely = itertools.chain([found], likely)  # the index is next to its pack
             _link_derived(layout, found, target, digest)
     for kind in DERIVED_KINDS:
-        if (staged := layout.quarantine_derived(digest, kind)).exists():
+        if exists(staged := layout.quarantine_derived(digest, kind), on_error=False):
             with contextlib.suppress(OSError):  # a missing one is derived again
                 staged.replace(derived_path(targets[0], digest, kind))
 
@@ -397,9 +401,9 @@ def retire_repository(layout: GroupLayout, *repository_ids: str) -> None:
     for source in map(layout.repository, repository_ids):
         target = layout.retired / source.name
         failpoint("layout.retire.before_rename")
-        if not source.exists():
+        if not exists(source, on_error=False):
             continue
-        if target.exists():
+        if exists(target):
             # Ids are never reused: both are of the same repository, and either may have packs that
             # the other lacks.
             _move_packs(target, source)
@@ -412,8 +416,8 @@ def retire_repository(layout: GroupLayout, *repository_ids: str) -> None:
 
 def _move_packs(from_repository: Path, to_repository: Path) -> None:
     target = to_repository / "objects" / "pack"
-    for path in sorted((from_repository / "objects" / "pack").glob("pack-*")):
-        if not (target / path.name).exists():
+    for path in matching(from_repository / "objects" / "pack", "pack-*"):
+        if not exists(target / path.name, on_error=False):
             path.rename(target / path.name)
     fsync_dir(target)
 
@@ -425,7 +429,7 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     An open pack stays readable, and later readers find it in its new place. The same pack may
     have come from another repository of the group before.
     """
-    if not layout.retired_pack_folder.is_dir():
+    if not is_dir(layout.retired_pack_folder):
         layout.create()  # made by a version that had no such folder
     by_repository: dict[str, list[str]] = {}
     for repository_id, digest in packs:
@@ -435,7 +439,7 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
         for file in (f"pack-{name}.{ending}" for name in names for ending in ("pack", "idx")):
             failpoint("layout.retire_pack.before_rename")
             source = f"{folder}/pack/{file}"  # a string: a Path costs more than the rename
-            if not os.path.exists(source):
+            if not exists(source, on_error=False):
                 continue
             os.rename(source, f"{layout.retired_pack_folder}/{file}")  # over an equal file
             with contextlib.suppress(FileNotFoundError):
@@ -443,7 +447,8 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     failpoint("layout.retire_pack.before_dir_fsync")
     # One fsync per folder, not per pack: apply waits for it, and so does every later write.
     fsync_dir(layout.retired_pack_folder)
-    left = [folder for folder in folders if folder.is_dir()]  # the others were retired as well
+    # The others were retired as well.
+    left = [folder for folder in folders if is_dir(folder, on_error=False)]
     fsync_paths(folder / "pack" for folder in left)
     for folder in left:
         _remove_derived(folder / "info", set(folders[folder]))
@@ -451,7 +456,7 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
 
 def _remove_derived(folder: Path, packs: set[str]) -> None:
     """Deletes the derived files of these packs, such as their commit graphs."""
-    for path in folder.glob(f"{DERIVED_PREFIX}*"):
+    for path in matching(folder, f"{DERIVED_PREFIX}*", on_error=()):
         if path.name.removeprefix(DERIVED_PREFIX).partition(".")[0] in packs:
             path.unlink(missing_ok=True)
 
@@ -481,8 +486,8 @@ def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path
     The search is lazy, so only a pack that few repositories have takes long."""
     below = f"objects/pack/pack-{_checked_hex(digest)}"
     for root in (layout.repositories, layout.retired):
-        for name in sorted(os.listdir(root)) if root.is_dir() else ():
-            if name.endswith(".git") and os.path.exists(f"{root}/{name}/{below}.pack"):
+        for name in sorted(os.listdir(root)) if is_dir(root, on_error=False) else ():
+            if name.endswith(".git") and exists(f"{root}/{name}/{below}.pack", on_error=False):
                 yield root / f"{name}/{below}.pack", root / f"{name}/{below}.idx"
 
 
@@ -499,7 +504,7 @@ def _all_folders(layout: GroupLayout) -> Iterator[Path]:
     """The folders that may hold any pack. Takes some 20 us for each repository."""
     yield layout.retired_pack_folder
     for parent in (layout.repositories, layout.retired):
-        for repository in parent.glob("*.git"):
+        for repository in matching(parent, "*.git", on_error=()):
             yield repository / "objects/pack"
 
 
@@ -511,7 +516,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     caller did not ask it.
     """
     for folder in itertools.chain(likely, _all_folders(layout)):
-        if (candidate := folder / target.name).exists():
+        if exists(candidate := folder / target.name, on_error=False):
             _link_durably(layout, candidate, target)
             return folder
     raise PackFileMissing(
@@ -522,7 +527,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
 def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
     """Links a shared pack's derived files too, which is safe: they never change in place."""
     for kind in DERIVED_KINDS:
-        if (known := derived_path(folder / target.name, digest, kind)).exists():
+        if exists(known := derived_path(folder / target.name, digest, kind), on_error=False):
             with contextlib.suppress(OSError):  # a missing one is derived again
                 link_or_copy(known, derived_path(target, digest, kind), layout.copies)
 

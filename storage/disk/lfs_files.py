@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
+from quorepo.storage.disk.presence import is_dir, matching
 from quorepo.storage.disk.syncing import fsync_paths, start_writeback
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.failpoints import failpoint
@@ -172,7 +173,7 @@ def install_lfs_files(
     for oid, temporary in temporaries.items():
         target = layout.lfs_path(oid)
         folders.add(folder := target.parent)
-        if not folder.is_dir():
+        if not is_dir(folder):
             _durable_folders.discard(folder)
             layout.lfs.mkdir(mode=0o700, exist_ok=True)
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -204,7 +205,7 @@ def lfs_file_exists(layout: GroupLayout, oid: bytes, size: int) -> bool:
 
 def lfs_folders(layout: GroupLayout) -> list[Path]:
     """Returns the subfolders in which a Raft group's LFS files are stored on this disk."""
-    return sorted(layout.lfs.glob("??"))
+    return matching(layout.lfs, "??")
 
 
 def lfs_oids_in(folder: Path) -> Iterator[bytes]:

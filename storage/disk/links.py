@@ -18,6 +18,7 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.processes.logs import fields
 
@@ -81,7 +82,7 @@ def sweep_copies(copies: Path, clock: Callable[[], float] = time.time) -> int:
     or their writer died. Returns how many.
     """
     removed = 0
-    for path in sorted(copies.glob("*")):
+    for path in matching(copies, "*", on_error=()):
         with contextlib.suppress(FileNotFoundError):
             status = path.stat()
             is_abandoned = status.st_ctime < clock() - _ABANDONED_S

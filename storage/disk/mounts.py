@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import is_dir
 
 
 def is_on_other_mount(one: Path, other: Path) -> bool:
@@ -38,21 +39,23 @@ def folders_on_other_mounts(layout: GroupLayout, mount_points: Iterable[Path]) -
     Every file starts in the quarantine. The node exits when such a move fails.
     """
     needed = [layout.repositories, layout.retired, layout.retired_pack_folder]
-    if os.path.isdir(layout.lfs):  # only the first LFS file creates it
+    if is_dir(layout.lfs, on_error=False):  # only the first LFS file creates it
         needed.append(layout.lfs)
     yield from (folder for folder in needed if is_on_other_mount(layout.quarantine, folder))
 
     points = list(mount_points)
-    for root in filter(os.path.isdir, needed):
+    for root in (folder for folder in needed if is_dir(folder, on_error=False)):
         with os.scandir(root) as entries:
             links = [Path(entry) for entry in entries if entry.is_symlink()]
         real = root.resolve()
         mounted = [point for point in points if point.is_relative_to(real)]
 
         for folder in (*links, *mounted):
-            if os.path.isdir(folder) and is_on_other_mount(layout.quarantine, folder):
+            if is_dir(folder, on_error=False) and is_on_other_mount(layout.quarantine, folder):
                 yield folder
 
 
 def _existing(path: Path) -> Path:
-    return next(folder for folder in (path, *path.absolute().parents) if os.path.isdir(folder))
+    return next(
+        folder for folder in (path, *path.absolute().parents) if is_dir(folder, on_error=False)
+    )

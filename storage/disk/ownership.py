@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 
 _NOBODY = 65534  # also what a container sees for a user of its host
@@ -82,20 +83,23 @@ def chown_new_files(model: Path, paths: Sequence[Path]) -> Iterator[None]:
     """Changes the owner of each of `paths` that root creates or replaces inside the `with` block to
     the owner of `model`.
     """
-    if os.geteuid() != 0 or not model.exists():
+    if os.geteuid() != 0 or not exists(model):
         yield
         return
     uid = model.stat().st_uid
-    inodes = {path: path.exists() and path.stat().st_ino for path in map(Path.resolve, paths)}
+    inodes = {
+        path: exists(path, on_error=False) and path.stat().st_ino
+        for path in map(Path.resolve, paths)
+    }
     try:
         yield
     finally:
         for path, inode in inodes.items():
-            if uid and path.exists() and path.stat().st_ino != inode:
+            if uid and exists(path, on_error=False) and path.stat().st_ino != inode:
                 # Root in a container may lack CAP_CHOWN, and then runs the node itself.
                 with contextlib.suppress(PermissionError):
                     os.chown(path, uid, -1, follow_symlinks=False)
 
 
 def _nearest(path: Path) -> Path:
-    return next(one for one in (path, *path.absolute().parents) if one.exists())
+    return next(one for one in (path, *path.absolute().parents) if exists(one, on_error=False))

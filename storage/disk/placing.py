@@ -25,6 +25,7 @@ from quorepo.storage.disk.layout import (
     promote_pack,
 )
 from quorepo.storage.disk.links import link_or_copy
+from quorepo.storage.disk.presence import exists, is_dir
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
@@ -75,9 +76,9 @@ class _Placer:
         lacking: list[tuple[Path, str, set[bytes]]] = []
         for key, object_format, digests, is_deleted in page:
             parent, home, present = layout.repositories, layout.repository(key), set()
-            if os.path.isdir(home):
+            if is_dir(home):
                 present = packs_in(pack_folder(parent, key))
-            elif os.path.isdir(f"{layout.retired}/{key}.git"):
+            elif is_dir(f"{layout.retired}/{key}.git", on_error=False):
                 present = packs_in(pack_folder(layout.retired, key))
                 if not is_deleted or present != digests:  # a surplus pack may hold an erased secret
                     ensure_repository(layout, key, object_format)
@@ -133,5 +134,5 @@ def _derived(name: str, kind: str) -> str:
 def _files_of(folder: str, name: str) -> list[str]:
     """Returns the paths of a pack, its index and its derived files, relative to its folder."""
     derived = (_derived(name, kind) for kind in DERIVED_KINDS)
-    present = (file for file in derived if os.path.exists(f"{folder}/{file}"))
+    present = (file for file in derived if exists(f"{folder}/{file}", on_error=False))
     return [f"pack-{name}.pack", f"pack-{name}.idx", *present]

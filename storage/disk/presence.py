@@ -35,9 +35,12 @@ def is_file(path: Path | str, *, on_error: bool | None = None) -> bool:
     return _has_mode(path, stat.S_ISREG, on_error)
 
 
-def matching(folder: Path, pattern: str) -> list[Path]:
+def matching(folder: Path, pattern: str, *, on_error: tuple[()] | None = None) -> list[Path]:
     """Returns the paths below a folder that match a glob without `**`, sorted by name; none if the
-    folder is absent. Raises OSError if a folder cannot be listed.
+    folder is absent.
+
+    Raises OSError if a folder cannot be listed. `on_error=()` skips it, which suits a search for
+    disposable files or for another copy.
     """
     first, _, rest = pattern.partition("/")
     try:
@@ -45,9 +48,15 @@ def matching(folder: Path, pattern: str) -> list[Path]:
             names = fnmatch.filter([entry.name for entry in entries], first)
     except _ABSENT:
         return []
+    except OSError:
+        if on_error is None:
+            raise
+        return []
 
     paths = [folder / name for name in sorted(names)]
-    return [found for path in paths for found in matching(path, rest)] if rest else paths
+    if not rest:
+        return paths
+    return [found for path in paths for found in matching(path, rest, on_error=on_error)]
 
 
 def _has_mode(path: Path | str, accepts: Callable[[int], bool], on_error: bool | None) -> bool:

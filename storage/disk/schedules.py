@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import functools
 import logging
-import os
 import random
 import threading
 import time
@@ -20,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
@@ -127,7 +127,9 @@ class Schedule:
 
     def suspend(self) -> None:
         """Records that this node no longer runs the job, so that it cannot become overdue here."""
-        if os.path.exists(self._file):  # the first interval begins when the job is first needed
+        if exists(
+            self._file, on_error=False
+        ):  # the first interval begins when the job is first needed
             self._update(deadline_s=0.0)
 
     def finish(self, since_s: float | None = None) -> None:
@@ -170,7 +172,7 @@ def overdue_jobs(data_dir: Path, now_s: float) -> list[str]:
     Blocks.
     """
     names = []
-    for file in sorted((data_dir / SCHEDULES).glob("*.json")):
+    for file in matching(data_dir / SCHEDULES, "*.json", on_error=()):
         with contextlib.suppress(*_UNREADABLE):  # the job logs it, and runs
             if 0 < _read(file).deadline_s < now_s:
                 names.append(file.stem)

@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import is_dir
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ def take_unreadable(layout: GroupLayout) -> set[bytes]:
     """Returns the digests of the packs that readers have reported as unreadable, and deletes the
     marker files of those reports. Raises OSError.
     """
-    if not layout.suspects.is_dir():
+    if not is_dir(layout.suspects, on_error=False):
         return set()
     taken = set()
     for path in layout.suspects.iterdir():

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import CorruptPack, LimitExceeded, PermissionDenied, Rejected
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
 from quorepo.storage.git.objects.tree_modes import KIND_OF
@@ -187,7 +188,7 @@ class LandPushes(Job[list[Landed | NotLanded]]):
                 if made.needs_pushed_pack or (made.pack and not made.pack.pack):
                     break
         finally:
-            if self.folder.exists():
+            if exists(self.folder, on_error=False):
                 shutil.rmtree(self.folder)
         return results
 

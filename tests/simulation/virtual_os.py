@@ -46,7 +46,6 @@ class VirtualOs:
         self._open: dict[int, tuple[VirtualDisk, str, Inode | None]] = {}
         self._descriptors = itertools.count(1 << 20)
         self.mounts: dict[str, VirtualDisk] = {}
-        self.path = types.SimpleNamespace(exists=self._exists, isdir=self._isdir)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
@@ -57,22 +56,17 @@ class VirtualOs:
             return VirtualPath(self.mounts[path.split("/")[2]], path)
         return path
 
-    def _exists(self, path: Any) -> bool:
-        path = self._mounted(path)
-        return path.exists() if isinstance(path, VirtualPath) else os.path.exists(path)
-
-    def _isdir(self, path: Any) -> bool:
-        return isinstance(self._mounted(path), VirtualPath) or os.path.isdir(path)
-
     def has_mode(self, path: Any, accepts: Callable[[int], bool], on_error: bool | None) -> bool:
         """In place of `presence._has_mode`. Any virtual name passes for a folder."""
         if not isinstance(path := self._mounted(path), VirtualPath):
             return _REAL_HAS_MODE(path, accepts, on_error)
         return accepts is stat.S_ISDIR or path.exists()
 
-    def walk(self, folder: Any) -> Any:
+    def walk(self, folder: Any, **options: Any) -> Any:
         """A virtual folder never looks empty, because it cannot be moved."""
-        return [(folder, [], ["file"])] if isinstance(folder, VirtualPath) else os.walk(folder)
+        if isinstance(folder, VirtualPath):
+            return [(folder, [], ["file"])]
+        return os.walk(folder, **options)
 
     def rmtree(self, folder: Any) -> None:
         """In place of the module `shutil`."""

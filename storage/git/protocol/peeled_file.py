@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_unsynced
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import TAG
@@ -54,7 +55,11 @@ def peel_without_load(
     budget.
     """
     layout, repository_id = repository.layout, repository.repository_id
-    here = [each for each in repository.packs if layout.pack_paths(repository_id, each)[0].exists()]
+    here = [
+        each
+        for each in repository.packs
+        if exists(layout.pack_paths(repository_id, each)[0], on_error=False)
+    ]
     if len(here) < len(repository.packs):  # the shared cache knows only whole lists of packs
         cache = _own_cache()
     packs = cache.open(layout, repository_id, here, repository.object_format)

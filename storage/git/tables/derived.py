@@ -28,6 +28,7 @@ from quorepo.storage.disk.layout import (
     write_unsynced,
 )
 from quorepo.storage.disk.mapped_files import discard_derived, map_derived
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.shared_pack import file_identity
 from quorepo.storage.processes.logs import fields
@@ -77,7 +78,7 @@ def has_derived(pack: PackFile, kind: str) -> bool:
     """Returns whether the pack has a stored lookup table of this kind, such as a commit graph; it
     may be damaged.
     """
-    return _path(pack, kind).exists()
+    return exists(_path(pack, kind), on_error=False)
 
 
 def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
@@ -93,7 +94,7 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
         write_unsynced(path, content, _MODE)
         _sweep(path.parent, pack.path.parent)
     except OSError as error:
-        if os.path.exists(pack.path):  # else its repository was deleted meanwhile
+        if exists(pack.path, on_error=True):  # else its repository was deleted meanwhile
             _not_stored(path, error)
 
 
@@ -132,13 +133,13 @@ def _path(pack: PackFile, kind: str) -> Path:
 
 def _sweep(folder: Path, packs: Path) -> None:
     """Deletes the derived files of packs that are gone, and unfinished temporary files."""
-    for path in folder.glob(f"{DERIVED_PREFIX}*"):
+    for path in matching(folder, f"{DERIVED_PREFIX}*"):
         digest = path.name.removeprefix(DERIVED_PREFIX).partition(".")[0]
         with contextlib.suppress(FileNotFoundError):  # another process sweeps, too
             if path.suffix == ".tmp":
                 is_useless = path.stat().st_mtime < time.time() - _ABANDONED_S
             else:
-                is_gone = not (packs / f"pack-{digest}.pack").exists()
+                is_gone = not exists(packs / f"pack-{digest}.pack", on_error=True)
                 is_useless = is_gone or path.suffix[1:] in FORMER_KINDS
             if is_useless:
                 path.unlink()

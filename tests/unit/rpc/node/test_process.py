@@ -35,7 +35,7 @@ def test_each_end_has_its_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     assert "stop what listens there" in lines[2]
 
 
-@pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
+@pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EBADMSG])
 def test_a_disk_that_fails_is_not_answered_by_a_restart(number: int) -> None:
     """Whoever met the error: a restart would read lost pages back as if they were there."""
     error = OSError(number, "disk")

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
 import pytest
+from support.bad_inodes import make_unreadable
 from support.repositories.packing import git_bytes
 
 from quorepo.storage import failpoints
-from quorepo.storage.disk.inventory import packs_anywhere
+from quorepo.storage.disk.cold_folders import evict_packs
+from quorepo.storage.disk.inventory import is_stored, packs_anywhere
 from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     GroupLayout,
+    PackFileMissing,
     derived_path,
     ensure_repository,
     new_repository_id,
     promote_pack,
+    retire_packs,
     retire_repository,
     write_durably,
     write_unsynced,
@@ -197,3 +202,53 @@ def test_a_failed_unsynced_write_leaves_no_temporary_file(tmp_path: Path) -> Non
     with pytest.raises(IsADirectoryError):
         write_unsynced(tmp_path / "folder", b"new")
     assert os.listdir(tmp_path) == ["folder"]
+
+
+def test_eviction_keeps_a_folder_whose_packs_cannot_be_listed(layout, monkeypatch) -> None:
+    repository_id = new_repository(layout)
+    stage(layout)
+    promote_pack(layout, repository_id, DIGEST)
+    pack, _ = layout.pack_paths(repository_id, DIGEST)
+
+    fail_once_to_list(pack.parent, monkeypatch)
+    with pytest.raises(OSError, match="bad block"):
+        evict_packs(layout.repository(repository_id), [])
+    assert pack.exists()
+
+
+def test_retiring_twice_keeps_the_packs_that_cannot_be_listed(layout, monkeypatch) -> None:
+    repository_id = new_repository(layout)
+    stage(layout)
+    promote_pack(layout, repository_id, DIGEST)
+    retire_repository(layout, repository_id)
+    (layout.repository(repository_id) / "objects/pack").mkdir(parents=True)
+    pack, _ = layout.deleted_pack_paths(repository_id, DIGEST)
+
+    fail_once_to_list(pack.parent, monkeypatch)
+    with pytest.raises(OSError, match="bad block"):
+        retire_repository(layout, repository_id)
+    assert pack.exists()
+
+
+def test_pack_with_a_bad_inode_counts_as_missing_and_does_not_stop_apply(layout) -> None:
+    source, fork = new_repository(layout), new_repository(layout)
+    for path in layout.pack_paths(source, DIGEST):
+        make_unreadable(path)
+    make_unreadable(layout.repository(source) / "objects/info")
+
+    assert not is_stored(layout.repositories, source, DIGEST)
+    with pytest.raises(PackFileMissing):  # apply then has it fetched
+        promote_pack(layout, fork, DIGEST, [source])
+    retire_packs(layout, [(source, DIGEST)])
+
+
+def fail_once_to_list(folder: Path, monkeypatch) -> None:
+    scandir = os.scandir
+
+    def failing(path):
+        if str(path).rstrip("/") != str(folder):
+            return scandir(path)
+        monkeypatch.undo()
+        raise OSError(errno.EIO, "bad block")
+
+    monkeypatch.setattr(os, "scandir", failing)

@@ -44,3 +44,4 @@ def test_matching_finds_what_glob_finds_and_raises_for_a_folder_that_glob_skips(
     (tmp_path / "bad").symlink_to("bad")
     with pytest.raises(OSError, match="bad"):
         matching(tmp_path, "*/*.git")
+    assert matching(tmp_path, "*/x.git", on_error=()) == [tmp_path / "b/x.git"]
