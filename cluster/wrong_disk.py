@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import time
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import FatalError, Unavailable
 
 FILE_NAME = "wrong-disk"
@@ -66,7 +66,7 @@ def next_step(node: str) -> str:
 
 def record_wrong_disk(data_dir: Path, reason: str, detail: str, told_by: str) -> None:
     """Records durably that this disk was refused, and why. An existing record is kept."""
-    if (data_dir / FILE_NAME).exists():
+    if exists(data_dir / FILE_NAME):
         return
     found = WrongDisk(reason, detail, told_by, time.time_ns() // 1_000_000)
     content = json.dumps(dataclasses.asdict(found), indent=2) + "\n"
@@ -105,7 +105,7 @@ def refuse_wrong_disk(data_dir: Path) -> None:
 
     Raises Unavailable.
     """
-    if os.path.exists(f"{data_dir}/{FILE_NAME}"):
+    if exists(f"{data_dir}/{FILE_NAME}"):
         raise Unavailable(
             "this node is out of service: its disk does not match what the cluster knows of it",
             next_step="ask another node; quorepo status says why",

@@ -134,7 +134,7 @@ class DiskProbe:
     def _has_large_write(self) -> bool:
         """Whether a large file is so new that a healthy disk may still be flushing it."""
         for quarantine in self._quarantines:
-            for folder, _, names in os.walk(quarantine):
+            for folder, _, names in os.walk(quarantine, onerror=None):
                 if any(_may_be_flushing(Path(folder, name)) for name in names):
                     return True
         return False

@@ -20,6 +20,7 @@ from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.checked_json import decode_checked, encode_checked, has_checksum
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.presence import exists, is_dir
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
@@ -61,7 +62,7 @@ class NodeIdentity:
 
         Raises FatalError (EXIT_CONFIG) when the directory is another node's, newer or unreadable.
         """
-        if (data_dir / RESTORING).exists():
+        if exists(data_dir / RESTORING):
             raise FatalError(
                 f"a restore into {data_dir} was started but did not finish; run the same quorepo "
                 "restore again; or, to give it up, "
@@ -175,7 +176,7 @@ def _refuse_state_without_identity(data_dir: Path) -> None:
     """Raises FatalError for data without `node.json`: that disk is half restored, not new."""
     for name in ("journal", "groups"):
         folder = data_dir / name
-        if folder.is_dir() and any(folder.iterdir()):
+        if is_dir(folder) and any(folder.iterdir()):
             raise FatalError(
                 f"{folder} exists, but {data_dir}/node.json does not",
                 unchanged=True,

@@ -25,6 +25,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.inventory import names_in, pack_folder
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_oid
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.processes.logs import fields
 
@@ -183,7 +184,7 @@ class StoredSizes:
 def _state_bytes(layout: GroupLayout) -> int:
     """The size of SQLite's files: the state, and what was not written back into it yet."""
     total = 0
-    for path in layout.state_dir.glob("state.*"):
+    for path in matching(layout.state_dir, "state.*", on_error=()):
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_size
     return total

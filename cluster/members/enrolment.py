@@ -39,6 +39,7 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.ownership import chown_new_files
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.processes.logs import fields
@@ -134,7 +135,7 @@ def founders_authority(files: TlsFiles, now: datetime.datetime) -> CertifiedKey:
         ConfigError: files of a CA are already there and unusable.
     """
     assert files.ca_key is not None, "the configuration demands it"
-    if not (files.ca_key.exists() and files.ca.exists()):
+    if not (exists(files.ca_key) and exists(files.ca)):
         _refuse_foreign_ca(files)
         return make_authority(now)
     authority = load_authority(files.ca, files.ca_key)
@@ -164,7 +165,7 @@ def shared_authority(files: TlsFiles, secret_file: Path, now: datetime.datetime)
         ConfigError: the secret is missing, unusable, or not that of the CA that is already there.
     """
     authority = authority_of_secret(read_bootstrap_secret(secret_file), now)
-    if files.ca.exists() and not is_ca_of_secret(files.ca, secret_file, now):
+    if exists(files.ca) and not is_ca_of_secret(files.ca, secret_file, now):
         raise ConfigError(
             f"cluster.tls.ca_file {str(files.ca)!r} belongs to another cluster than "
             f"cluster.bootstrap_secret_file {str(secret_file)!r}",
@@ -187,7 +188,7 @@ def is_ca_of_secret(ca_file: Path, secret_file: Path, now: datetime.datetime) ->
 def _refuse_foreign_ca(files: TlsFiles) -> None:
     """Refuses to replace an existing CA certificate whose key is not here."""
     assert files.ca_key is not None
-    if files.ca.exists() and not files.ca_key.exists():
+    if exists(files.ca) and not exists(files.ca_key):
         raise ConfigError(
             f"cluster.tls.ca_file {str(files.ca)!r} exists, its key {str(files.ca_key)!r} does not",
             unchanged=True,
@@ -207,7 +208,7 @@ def renewal_is_due(files: TlsFiles, now: datetime.datetime) -> bool:
 
     Raises ConfigError.
     """
-    if files.ca_key is None or not files.ca_key.exists():
+    if files.ca_key is None or not exists(files.ca_key, on_error=True):
         return False
     certificate = read_certificates(files.certificate, "certificate_file")[0]
     begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc

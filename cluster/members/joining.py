@@ -29,6 +29,7 @@ from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.internal.v1 import peer_pb2, peer_pb2_grpc
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.processes.logs import fields
@@ -95,7 +96,7 @@ async def _enrol(plan: JoinPlan, token: Credentials) -> None:
     failpoint("joining.before_asking")
     answer = await _ask_until_answered(plan, token, message)
     failpoint("joining.after_answer")
-    if answer.user_tokens and not plan.user_tokens.exists():
+    if answer.user_tokens and not exists(plan.user_tokens):
         plan.user_tokens.resolve().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_durably(plan.user_tokens.resolve(), answer.user_tokens)
     authority = CertifiedKey(answer.ca_pem, answer.ca_key_pem)

@@ -30,6 +30,7 @@ from quorepo.cluster.state.machine.packs import pack_problem
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, write_durably
+from quorepo.storage.disk.presence import exists, is_dir
 from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
 from quorepo.storage.errors import DamagedState
 
@@ -143,7 +144,8 @@ def _restore(
     """Rewrites an inline pack in its repository's folder; returns whether it did. Skips it if the
     folder was retired, which is durable, or if apply refuses the pack or never wrote it."""
     paths = layout.pack_paths(repository_id, pack.digest)
-    if not (named or any(path.exists() for path in paths)) or not paths[0].parent.is_dir():
+    was_written = named or any(exists(path, on_error=False) for path in paths)
+    if not was_written or not is_dir(paths[0].parent):
         return False
     if pack_problem([pack], inline=True):
         return False

@@ -25,6 +25,7 @@ from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new
 from quorepo.storage.disk.lfs_files import LfsWriter, describe_stored_file, lfs_file_exists, lfs_oid
+from quorepo.storage.disk.presence import exists, is_dir, matching
 from quorepo.storage.disk.syncing import fsync_paths, fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
@@ -308,7 +309,7 @@ def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
 
 
 def _are_there(paths: tuple[Path, Path]) -> bool:
-    return all(path.exists() for path in paths)
+    return all(exists(path, on_error=False) for path in paths)
 
 
 def _places(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> Iterator[Path]:
@@ -365,9 +366,9 @@ def sweep_temporary(layout: GroupLayout) -> int:
     starts. Returns the number of files removed.
     """
     removed = 0
-    if layout.quarantine.is_dir():
+    if is_dir(layout.quarantine):
         for kind in ("stage", "spare"):
-            for path in sorted(layout.quarantine.glob(f"{kind}-*.tmp")):
+            for path in matching(layout.quarantine, f"{kind}-*.tmp"):
                 path.unlink(missing_ok=True)
                 removed += 1
     return removed

@@ -46,6 +46,7 @@ from quorepo.storage.disk.inventory import is_stored, pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, link_or_copy
+from quorepo.storage.disk.presence import exists, is_dir
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.disk.unreadable_packs import (
     expire_open_files,
@@ -172,7 +173,9 @@ class Scrubber:
 
     def _was_interrupted(self) -> bool:
         """Whether a repair failed or a crash interrupted it, so that the damage is still there."""
-        return any((layout.damaged / _HEALING).exists() for layout in self._layouts.values())
+        return any(
+            exists(layout.damaged / _HEALING, on_error=True) for layout in self._layouts.values()
+        )
 
     # ---- one pass
 
@@ -326,7 +329,7 @@ class Scrubber:
             if fault.kind == "missing":
                 layout = self._layouts[fault.group]
                 paths = _paths(layout, fault.repository_id, fault.digest)
-                fault.healed = all(path.exists() for path in paths)
+                fault.healed = all(exists(path, on_error=False) for path in paths)
                 with _skipping("could not look up whether the tier has a pack", fault.group):
                     fault.healed = fault.healed or await self._is_stored(fault.group, fault.digest)
 
@@ -537,7 +540,7 @@ class Scrubber:
             return known
 
         for one in batch:
-            is_living = os.path.isdir(f"{layout.repositories}/{one.repository_id}.git")
+            is_living = is_dir(f"{layout.repositories}/{one.repository_id}.git", on_error=False)
             parent = layout.repositories if is_living else layout.retired
             stem = f"{pack_folder(parent, one.repository_id)}/pack-{one.digest.hex()}"
             files = (f"{stem}.pack", one.digest), (f"{stem}.idx", one.index_digest)
@@ -576,7 +579,7 @@ def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> Sequence[P
     """
     if oid := lfs_oid(digest):
         return [layout.lfs_path(oid)]
-    if layout.repository(repository_id).is_dir():
+    if is_dir(layout.repository(repository_id), on_error=False):
         return layout.pack_paths(repository_id, digest)
     return layout.deleted_pack_paths(repository_id, digest)
 
@@ -586,7 +589,7 @@ def _not_evicted(
 ) -> list[PackLocation]:
     def is_here(location: PackLocation) -> bool:
         if oid := lfs_oid(location.digest):
-            return layout.lfs_path(oid).exists()
+            return exists(layout.lfs_path(oid), on_error=False)
         key = location.repository_id, location.digest
         return is_stored(layout.repositories, *key) or is_stored(layout.retired, *key)
 
@@ -615,7 +618,7 @@ def _allow_mapping(layout: GroupLayout, digest: bytes) -> None:
 
 
 def _mark(layout: GroupLayout) -> None:
-    if (layout.damaged / _HEALING).exists():
+    if exists(layout.damaged / _HEALING, on_error=False):
         return  # each change of the folder empties the node's caches
     layout.damaged.mkdir(mode=0o700, exist_ok=True)
     fsync_dir(layout.state_dir)
@@ -650,7 +653,7 @@ def _replace(layout: GroupLayout, location: PackLocation, sources: Sequence[Path
     expire_open_files(layout)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")
-    if targets[0].parent.is_dir():
+    if is_dir(targets[0].parent):
         fsync_dir(targets[0].parent)
 
 

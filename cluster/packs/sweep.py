@@ -78,6 +78,7 @@ from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, FORMER_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.links import sweep_copies
+from quorepo.storage.disk.presence import exists, is_dir, matching
 from quorepo.storage.disk.schedules import Schedule
 from quorepo.storage.processes.logs import fields
 
@@ -535,8 +536,10 @@ class Sweeper:
             retired = names_in(layout.retired, ".git")
         else:
             # Apply moves a folder only after its commit.
-            waiting.update(key for key in candidates if layout.repository(key).exists())
-            retired = (key for key in candidates if (layout.retired / f"{key}.git").exists())
+            waiting.update(
+                key for key in candidates if exists(layout.repository(key), on_error=True)
+            )
+            retired = (key for key in candidates if exists(layout.retired / f"{key}.git"))
         while page := list(itertools.islice(retired, _PAGE_ITEMS)):
             purges, old = (
                 purged_among(connection, page),
@@ -597,7 +600,7 @@ class Sweeper:
             removed += count
             self._metrics.swept_files.labels(item.kind).inc(count)
         for folder in (layout.quarantine, layout.retired, layout.retired_pack_folder):
-            if folder.is_dir():
+            if is_dir(folder):
                 fsync_dir(folder)
         return removed
 
@@ -606,14 +609,14 @@ def _finish_removals(folder: Path) -> None:
     """Removes what an interrupted sweep has left in a folder."""
     for name in list(names_in(folder, _SWEPT)):
         half = folder / (name + _SWEPT)
-        shutil.rmtree(half) if half.is_dir() else half.unlink()
+        shutil.rmtree(half) if is_dir(half) else half.unlink()
 
 
 def _find_damaged(
     connection: sqlite3.Connection, layout: GroupLayout, first_index: int
 ) -> Iterator[_Found]:
     """Yields the damaged copies of purged and erased packs."""
-    for copy in sorted(layout.damaged.glob("*-pack-*")):
+    for copy in matching(layout.damaged, "*-pack-*"):
         repository_id, _, rest = copy.name.partition("-pack-")
         digest = _digest_of(rest[:64])
         is_purged = any(
@@ -630,7 +633,7 @@ def _find_evicted(
     if not is_evicted(connection, repository_id):
         return  # it was emptied meanwhile, or the index is damaged
 
-    if (folder := layout.retired / f"{repository_id}.git").exists():
+    if exists(folder := layout.retired / f"{repository_id}.git"):
         digests = _digests_in(folder / "objects" / "pack")
         only_here = (one for one in digests if not _has_live_copy(connection, layout, one))
         yield _Found("retired repository", frozenset(only_here), folder=folder)
@@ -707,7 +710,7 @@ def _with_other_copies(
 
 
 def _all_exist(paths: Iterable[Path]) -> bool:
-    return all(path.exists() for path in paths)
+    return all(exists(path, on_error=False) for path in paths)
 
 
 def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:
@@ -811,7 +814,7 @@ def sweep_uploads(
 ) -> int:
     """Removes temporary files of quarantine older than `age_s_min` seconds; returns how many."""
     removed = 0
-    for path in sorted(layout.quarantine.glob("*.tmp")):
+    for path in matching(layout.quarantine, "*.tmp"):
         try:
             status = path.stat()
             # By ctime too: a link that apply has just made to an old pack has that pack's mtime.

@@ -38,6 +38,7 @@ from quorepo.cluster.raft.segment import (
     encode_batch,
     encode_record,
 )
+from quorepo.storage.disk.presence import is_dir
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -134,7 +135,7 @@ class Journal:
             FatalError: damaged, unreadable (EXIT_IO_ERROR) or of a newer format (EXIT_CONFIG).
         """
         with fatal_on_os_error("create", directory):
-            if not directory.is_dir():
+            if not is_dir(directory):
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
                 sync_directory(directory.parent)
         lock = DirectoryLock(directory / _LOCK_NAME, lock_wait_s)

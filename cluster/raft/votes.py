@@ -20,6 +20,7 @@ from quorepo.cluster.raft.durable import (
     replace_durably,
     sync_directory,
 )
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
@@ -48,7 +49,7 @@ class VoteFile:
         self.term = 0  # the highest term that this replica has seen
         self.voted_for: str | None = None  # the replica that got the vote in `term`
         with fatal_on_os_error("read", path):
-            self.exists = path.exists()
+            self.exists = exists(path)
             if self.exists:
                 sync_directory(path.parent)
             data = path.read_bytes() if self.exists else None

@@ -40,6 +40,7 @@ from quorepo.cluster.state.generations import Origin, current_generation, instal
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.sums.head import Head, Trust
 from quorepo.storage.disk.layout import GroupLayout, write_durably
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import DamagedState
 
@@ -104,7 +105,7 @@ def salvaged_states(data_dir: Path) -> Iterator[list[SalvagedState]]:
     """
     drafts = []
     with contextlib.ExitStack() as stack:
-        for folder in sorted((data_dir / "groups").glob("[0-9]")):
+        for folder in matching(data_dir / "groups", "[0-9]"):
             layout, path = GroupLayout(data_dir, int(folder.name)), folder / "accepting.sqlite3.tmp"
             stack.callback(path.unlink, missing_ok=True)
             with finding_damage(), Journal.open(data_dir / "journal") as journal:
@@ -149,7 +150,7 @@ def _draft(layout: GroupLayout, path: Path, journal: Journal) -> SalvagedState |
     if (generation := current_generation(layout)) is None:
         return None
     source = state_path(layout, generation)
-    if not source.exists():
+    if not exists(source):
         raise DamagedState(f"{source} is missing")
 
     path.unlink(missing_ok=True)  # of an interrupted run

@@ -33,6 +33,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.cold_folders import evict_packs, folder_of, last_uses, pack_sizes
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
+from quorepo.storage.disk.presence import is_dir
 from quorepo.storage.errors import NO_SPACE, NotFound, QuorepoError, Unavailable
 from quorepo.storage.git.protocol.peeled_file import save_peeled_tags
 from quorepo.storage.packs.pack_set import describe
@@ -291,7 +292,7 @@ class Evictor:
         layout, unit = self._disk.layout, owners[name]
         if isinstance(unit, bytes):
             return [layout.lfs_path(unit)]
-        is_living = layout.repository(unit).is_dir()
+        is_living = is_dir(layout.repository(unit))
         return (layout.pack_paths if is_living else layout.deleted_pack_paths)(unit, name)
 
     def _unlink(

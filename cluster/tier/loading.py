@@ -34,6 +34,7 @@ from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import ensure_repository, promote_pack, retire_packs
 from quorepo.storage.disk.lfs_files import install_lfs_files, lfs_file_exists, lfs_name, lfs_oid
 from quorepo.storage.disk.links import CopyFailed
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.errors import QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
@@ -97,7 +98,9 @@ class Loader:
         self._downloads = Slots(_DOWNLOADS_MAX)
         self._coming_bytes = 0
         self._folders: set[Path] = set()  # of all downloads in progress
-        for folder in disk.layout.quarantine.glob(_FOLDER.format("*")):  # of a core that died
+        for folder in matching(
+            disk.layout.quarantine, _FOLDER.format("*"), on_error=()
+        ):  # of a core that died
             shutil.rmtree(folder)
 
     async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:
@@ -271,7 +274,9 @@ class Loader:
         for file in stored_among(connection, {*load.digests, *(live if load.is_whole else ())}):
             if is_stored(layout.repositories, repository_id, file.digest):
                 disk.held.add(disk.group, file.digest)  # a fork's eviction may have dropped it
-            elif file.digest in live or not layout.retired_pack_paths(file.digest)[1].exists():
+            elif file.digest in live or not exists(
+                layout.retired_pack_paths(file.digest)[1], on_error=False
+            ):
                 absent.append(file)
         return absent
 
@@ -421,7 +426,7 @@ class Loader:
         else:
             holders = [] if downloaded else disk.reader.read(lambda c: self._holders(c, digest))
             is_here = bool(downloaded or holders) or any(
-                paths(digest)[1].exists()
+                exists(paths(digest)[1], on_error=False)
                 for paths in (layout.quarantine_paths, layout.retired_pack_paths)
             )
             is_here = is_here and self._promote(load.repository_id, digest, downloaded, holders)

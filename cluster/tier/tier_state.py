@@ -13,6 +13,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.tier.cached_disk import StoreFails
 from quorepo.cluster.tier.eviction import Evictor
 from quorepo.internal.v1 import archiver_pb2, core_pb2
+from quorepo.storage.disk.presence import exists
 
 OUTDATED = "tier-outdated"  # a file in the data directory: a clone of this cluster was ahead of it
 _SUSPECTS_MAX = 100
@@ -65,7 +66,7 @@ class TierState:
         tier = archiver_pb2.CoreTier(
             silent_ms=int((time.monotonic() - self._called_at) * 1000),
             eviction_problem=self._evictor.problem,
-            was_outdated=self._outdated.exists(),
+            was_outdated=exists(self._outdated, on_error=True),
             loads=_total(metrics.tier_loads.labels("loaded")),
             failed_loads=_total(metrics.tier_loads.labels("failed")),
             loaded_bytes=_total(metrics.tier_loaded_bytes),

@@ -253,7 +253,7 @@ MUTATIONS: dict[str, Change] = {
     "packs restored only where the state names them": source(
         inline_packs,
         "_restore",
-        "if not (named or any(path.exists() for path in paths))",
+        "if not was_written",
         "if not named",
     ),
     "restored packs not synced": source(inline_packs, "restore_packs", "if written:", "if False:"),

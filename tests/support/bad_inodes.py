@@ -12,7 +12,7 @@ import pytest
 
 from support.nodes.small_disks import can_mount_ext4, namespace
 
-_MOUNT = 'mount -o loop,ro "$1" "$2" && echo mounted && exec cat'
+_MOUNT = 'mount -o loop,errors=continue "$1" "$2" && echo mounted && exec cat'
 
 
 def make_unreadable(path: Path) -> Path:
@@ -26,7 +26,7 @@ def make_unreadable(path: Path) -> Path:
 
 @contextlib.contextmanager
 def with_bad_inodes(folder: Path, *paths: Path) -> Iterator[Path]:
-    """Yields a read-only copy of a folder on ext4, in which the inodes of `paths` are zeroed.
+    """Yields a copy of a folder on ext4, in which the inodes of `paths` are zeroed.
 
     It is mounted in its own namespace. Skips the test if this machine cannot do that.
     """

@@ -18,6 +18,7 @@ from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
+from support.bad_inodes import make_unreadable
 from support.edge import edge_config
 from support.every_failpoint import at_every_failpoint
 from support.links import limit_links
@@ -352,6 +353,15 @@ def test_a_damaged_pack_is_put_aside_and_replaced_by_another_nodes_copy(
     assert node.metric("quorepo_scrub_faults_total", group="1", kind="damaged") == 1
     assert node.metric("quorepo_scrub_faults_left") == 0
     assert node.held.has(GROUP, digest)
+
+
+def test_a_pack_that_stat_cannot_read_is_reported_and_the_pass_continues(node: Node) -> None:
+    digest = node.digests[1]
+    make_unreadable(node.paths(digest)[0])
+
+    report = asyncio.run(one_pass(node.scrubber))
+    assert [(fault.digest, fault.kind) for fault in report.faults] == [(digest, "damaged")]
+    assert report.packs_checked == len(CONTENTS)
 
 
 def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node: Node) -> None:

@@ -20,7 +20,7 @@ from simulation.virtual_os import VirtualOs
 from quorepo.cluster.raft import durable
 from quorepo.cluster.raft.durable import REPLACE_EDGES
 from quorepo.cluster.raft.votes import REPLACE, VoteFile
-from quorepo.storage.disk import disk_space
+from quorepo.storage.disk import disk_space, presence
 from quorepo.storage.disk.disk_space import register_spare_space
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
@@ -68,6 +68,7 @@ def test_a_vote_that_a_killed_process_left_unsynced_is_durable_before_it_is_beli
     path: Any = disk.root / "votes" / "vote"
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(durable, "os", system)
+        patched.setattr(presence, "_has_mode", system.has_mode)
         VoteFile(path).store(1, "a")
         with enabled("votes.replace.before_dir_fsync", "error"), pytest.raises(FatalError):
             VoteFile(path).store(2, "b")
