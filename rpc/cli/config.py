@@ -150,7 +150,10 @@ def _problems_and_warnings(config: str, files: bool) -> tuple[list[str], list[st
 
     if found := file_problems(loaded):
         return found, list(certificate_warnings(loaded))  # the other warnings need usable files
-    return [], list(file_warnings(loaded))
+    try:
+        return [], list(file_warnings(loaded))
+    except OSError as error:
+        return [str(error)], []
 
 
 def _text(value: Any) -> str:

@@ -25,6 +25,7 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.text_files import as_utf8
 
@@ -125,7 +126,7 @@ def issue_files(
     name = node or "listener"
     paths = [folder / f"{name}.key", folder / f"{name}.pem", folder / "ca.pem"]
     for path in paths:
-        if path.exists():
+        if exists(path):
             raise ConfigError(
                 f"{str(path)!r} exists", unchanged=True, next_step="choose another --out"
             )

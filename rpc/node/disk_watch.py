@@ -23,6 +23,7 @@ from pathlib import Path
 from quorepo.rpc.node.out_of_service import answer_probes
 from quorepo.storage.disk.disk_error import format_disk_error, record_disk_error
 from quorepo.storage.disk.disk_space import reclaim_space, register_spare_space
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import NO_SPACE
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.process import DAMAGE
@@ -80,7 +81,9 @@ class DiskWatch:
 
     def __init__(self, data_dir: Path, address: str, tls: ssl.SSLContext | None) -> None:
         self._data_dir, self._address, self._tls = data_dir, address, tls
-        existing = next(path for path in (data_dir, *data_dir.parents) if os.path.exists(path))
+        existing = next(
+            path for path in (data_dir, *data_dir.parents) if exists(path, on_error=False)
+        )
         self._was_writable = os.access(existing, os.W_OK)
         self.reading, self.writing = os.pipe()
         os.set_blocking(self.writing, False)

@@ -25,6 +25,7 @@ from quorepo.rpc.node.stored_identity import (
     unused_secret_warning,
 )
 from quorepo.rpc.node.systemd import notify
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.processes.logs import fields
 from quorepo.storage.processes.process import PARENT_VARIABLE
@@ -57,7 +58,7 @@ def enrol(config: NodeConfig, path: Path) -> None:
 
     cluster, files = config.cluster, tls_files(config)
     now = datetime.datetime.now(datetime.UTC)
-    if files.certificate.exists():
+    if exists(files.certificate):
         renew_if_due(files, now)
         return
     if cluster.bootstrap:

@@ -32,6 +32,7 @@ from quorepo.rpc.node.stored_identity import (
     refuse_new_host_name,
     unused_secret_warning,
 )
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 
 
@@ -75,7 +76,7 @@ def file_warnings(config: NodeConfig) -> Iterator[str]:
     if warning := new_ca_warning(config) or unused_secret_warning(config):
         yield warning
     try:
-        if tls.ca_key_file is not None and tls.certificate_file.exists():
+        if tls.ca_key_file is not None and exists(tls.certificate_file):
             load_authority(tls.ca_file, tls.ca_key_file)
     except ConfigError as error:
         yield f"this node cannot renew its certificate: {error}"
@@ -100,13 +101,14 @@ def _loaders(config: NodeConfig) -> Iterator[Callable[[], object]]:
     """Yields a function for each file or key that a start would load."""
     cluster = config.cluster
     ca_key = cluster.tls.ca_key_file
-    is_new = not cluster.tls.certificate_file.exists()
-    awaits_ca = is_new and ca_key is not None and not ca_key.exists()
+    # An unreadable file counts as present, so that its loader names the error.
+    is_new = not exists(cluster.tls.certificate_file, on_error=True)
+    awaits_ca = is_new and ca_key is not None and not exists(ca_key, on_error=True)
     join_token = cluster.join_token_file if is_new and not cluster.makes_its_certificate else None
 
     # A node that joins with a token gets the users file from the cluster.
     users_file = config.auth.tokens_file
-    if join_token is None or users_file.exists():
+    if join_token is None or exists(users_file, on_error=True):
         yield lambda: (load_tokens(users_file), load_ssh_keys(users_file))
 
     yield config.backup.check_key

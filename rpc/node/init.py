@@ -23,6 +23,7 @@ from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.disk.ownership import service_account
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 
 _LFS_TOML = """\
@@ -85,14 +86,14 @@ def _write_node(folder: Path, plan: InitPlan) -> Initialized:
     files = _secret_files(secrets_dir, plan)
 
     for path in (config, *files):
-        if path.exists():
+        if exists(path):
             raise ConfigError(
                 f"{str(path)!r} exists",
                 unchanged=True,
                 next_step="choose another folder, or start the node that is configured there: "
                 + _serve_command(config),
             )
-    if (folder / "data").exists():
+    if exists(folder / "data"):
         raise ConfigError(
             f"{str(folder / 'data')!r} exists: a node ran here",
             unchanged=True,
@@ -100,7 +101,7 @@ def _write_node(folder: Path, plan: InitPlan) -> Initialized:
         )
 
     # Both depend on which folders exist, so they come before `mkdir`.
-    new_folders = [one for one in (secrets_dir, *secrets_dir.parents) if not one.exists()]
+    new_folders = [one for one in (secrets_dir, *secrets_dir.parents) if not exists(one)]
     owner = service_account(folder) if sys.platform == "linux" and os.geteuid() == 0 else None
 
     secrets_dir.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -7,7 +7,6 @@ which files can be renamed.
 from __future__ import annotations
 
 import dataclasses
-import os
 import platform
 import re
 import sqlite3
@@ -20,6 +19,7 @@ from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.mounts import folders_on_other_mounts, is_on_other_mount
 from quorepo.storage.disk.ownership import refuse_root
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.processes.machine import THREADS_MIN, threads_max
 
@@ -80,7 +80,7 @@ def machine_problems(data_dir: Path, pid: int | None = None) -> Iterator[Machine
 
     kind = file_system(data_dir)
     if kind in _NETWORK:
-        is_new = not os.path.exists(data_dir / "node.json")
+        is_new = not exists(data_dir / "node.json", on_error=True)
         yield MachineProblem(
             f"the data directory {data_dir} is on a network file system ({kind}), which can lose "
             "or mix up what was acknowledged",

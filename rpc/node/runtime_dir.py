@@ -16,6 +16,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.storage.disk.presence import matching
+
 _ROOT = Path("/tmp")  # noqa: S108 - unix socket paths have at most 107 bytes, $TMPDIR may be long
 _PREFIX = "quorepo-run-"
 _OWNER = "owner"
@@ -47,7 +49,7 @@ def runtime_directory(root: Path = _ROOT) -> Iterator[Path]:
 def sweep_stale(root: Path = _ROOT) -> list[Path]:
     """Removes this user's runtime folders whose process has exited; returns their paths."""
     removed = []
-    for path in root.glob(f"{_PREFIX}*"):
+    for path in matching(root, f"{_PREFIX}*", on_error=()):
         if _is_private_folder(path) and _owner_is_gone(path):
             shutil.rmtree(path, ignore_errors=True)
             removed.append(path)

@@ -21,6 +21,7 @@ from quorepo.cluster.state.lookups.members import configurations
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
 RESTORE_TLS = (
@@ -60,7 +61,7 @@ def refuse_new_host_name(config: NodeConfig) -> None:
 def refuse_lost_certificate(config: NodeConfig) -> None:
     """Raises ConfigError if a node with peers has lost its certificate, and cannot get another."""
     tls = config.cluster.tls
-    if tls.certificate_file.exists() or _can_obtain_certificate(config):
+    if exists(tls.certificate_file) or _can_obtain_certificate(config):
         return
 
     if others := other_members(config):
@@ -78,7 +79,7 @@ def new_ca_warning(config: NodeConfig) -> str:
     already belongs to a cluster; else "".
     """
     cluster = config.cluster
-    has_files = cluster.tls.certificate_file.exists() or _can_obtain_certificate(config)
+    has_files = exists(cluster.tls.certificate_file) or _can_obtain_certificate(config)
     if not cluster.bootstrap or has_files or _member(config) is None:
         return ""
     return (
@@ -96,7 +97,7 @@ def unused_secret_warning(config: NodeConfig) -> str:
     """
     cluster, tls = config.cluster, config.cluster.tls
     secret = cluster.bootstrap_secret_file
-    if secret is None or was_member(config) or not tls.certificate_file.exists():
+    if secret is None or was_member(config) or not exists(tls.certificate_file):
         return ""
 
     try:
@@ -114,7 +115,7 @@ def unused_secret_warning(config: NodeConfig) -> str:
 def was_member(config: NodeConfig) -> bool:
     """Returns whether the node's disk or its TLS files have ever belonged to a cluster."""
     marker = config.cluster.marker
-    return _member(config) is not None or (marker is not None and marker.exists())
+    return _member(config) is not None or (marker is not None and exists(marker))
 
 
 def other_members(config: NodeConfig) -> list[str]:
@@ -142,7 +143,7 @@ def _can_obtain_certificate(config: NodeConfig) -> bool:
         needed = [cluster.tls.ca_file, cluster.tls.ca_key_file]
     else:
         needed = [cluster.bootstrap_secret_file or cluster.join_token_file]
-    return all(path is not None and path.exists() for path in needed)
+    return all(path is not None and exists(path) for path in needed)
 
 
 def _member(config: NodeConfig) -> NodeIdentity | None:

@@ -24,6 +24,7 @@ from typing import Protocol
 
 from quorepo.rpc.node.child_watch import ChildWatch
 from quorepo.rpc.node.systemd import feed_watchdog, notify
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import FatalError
 from quorepo.storage.processes.heartbeat import HEARTBEAT_VARIABLE
 from quorepo.storage.processes.logs import fields
@@ -239,7 +240,9 @@ class Supervisor:
             missing = {
                 (spec.socket, self._listening_since[spec.name])
                 for spec in self._children
-                if spec.socket and spec.name in self._listening_since and not spec.socket.exists()
+                if spec.socket
+                and spec.name in self._listening_since
+                and not exists(spec.socket, on_error=False)
             }
             # Twice in one run of the child, because it removes its socket just before it exits.
             if self._has_lost_files() or missing & missing_before:
@@ -248,7 +251,7 @@ class Supervisor:
             await self._pause(self._policy.files_interval_s)
 
     def _has_lost_files(self) -> bool:
-        return self._runtime_file is not None and not self._runtime_file.exists()
+        return self._runtime_file is not None and not exists(self._runtime_file, on_error=False)
 
     def _restart_all(self) -> None:
         log.error("runtime files were deleted, restarting; exclude them from cleanups")

@@ -30,6 +30,7 @@ from quorepo.rpc.cli.common.platforms import require_linux
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_local_endpoint, is_loopback
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
+from quorepo.storage.disk.presence import exists, is_file
 from quorepo.storage.text_files import UndecodableText, as_utf8
 
 _LOG_BYTES_MAX = 4 * 1024 * 1024  # of the end of each log
@@ -103,7 +104,7 @@ def debug_bundle(
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = path or Path(f"quorepo-debug-{stamp}.tar.gz")
     is_packed = kind_of(path.name, ("tar", "tar.gz")) == "tar.gz"
-    if path.exists():
+    if exists(path, on_error=False):
         raise Failure(
             f"{str(path)!r} exists; nothing was written",
             next_step="name another --file",
@@ -306,7 +307,7 @@ def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
     named += [path.with_name("admin-token") for path in (tokens, tokens.resolve())]
     named += [loaded.cluster.join_token_file, loaded.cluster.bootstrap_secret_file]
     for path in named:
-        if path is not None and path.is_file():
+        if path is not None and is_file(path, on_error=False):
             yield from _words_of(path)
 
 

@@ -16,6 +16,7 @@ from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT
 from quorepo.rpc.cli.common.output import note
 from quorepo.rpc.cli.common.scratch import scratch_folder
 from quorepo.storage.certainty import without_conclusion
+from quorepo.storage.disk.presence import is_dir
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report, TakeoverSettings
@@ -55,7 +56,13 @@ def stopped_node(
         read_disk_error,
         refuse_failed_disk,
     )
-    from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
+    from quorepo.storage.errors import (
+        NO_SPACE,
+        ConfigError,
+        FatalError,
+        OutcomeUnknown,
+        QuorepoError,
+    )
 
     try:
         node = load_config(Path(config))
@@ -91,6 +98,11 @@ def stopped_node(
         except QuorepoError as error:
             code = EXIT_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
             raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
+        except OSError as error:
+            if dry_run and (error.errno in NO_SPACE or isinstance(error, PermissionError)):
+                raise  # `_dry_run_folder` has the advice
+            step = "check the disk and the permissions, or use another survivor"
+            raise Failure(f"cannot use the disk: {error}", next_step=step) from error
 
 
 @contextlib.contextmanager
@@ -295,7 +307,7 @@ def _lock(data_dir: Path, stack: contextlib.ExitStack, *, writes: bool) -> None:
     from quorepo.storage.disk.ownership import refuse_root
     from quorepo.storage.errors import Rejected, Unavailable
 
-    if not data_dir.is_dir():
+    if not is_dir(data_dir):
         raise Failure(
             f"{data_dir} does not exist",
             unchanged=True,

@@ -13,6 +13,7 @@ from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, Rejected
 
 _NUMBER, _OF_TIER = 16, 17
@@ -28,7 +29,7 @@ def check_archive(machine: Machine) -> Iterator[Finding]:
         yield Finding(_NUMBER, "info", "there is no backup", "set backup.url on every node")
         return
     folder = StoreUrl.parse(backup.url).folder
-    if folder and folder.exists() and not os.access(folder, os.W_OK):
+    if folder and exists(folder, on_error=False) and not os.access(folder, os.W_OK):
         yield Finding(_NUMBER, "warning", f"{folder} is not writable", "chown it to the node user")
     try:
         yield _of_owner(machine)
@@ -59,7 +60,7 @@ def _of_owner(machine: Machine) -> Finding:
     if newest is None:
         return Finding(_NUMBER, "info", f"{where} has no timeline yet", "quorepo backup now")
     what = f"timeline {newest.number} of {where} belongs to cluster {newest.cluster_id}"
-    has_started = (node.data_dir / "node.json").exists()
+    has_started = exists(node.data_dir / "node.json")
     own_id = (
         NodeIdentity.open(node.data_dir, node.name, start=False).cluster_id if has_started else ""
     )

@@ -30,6 +30,7 @@ from quorepo.storage.disk import disk_error
 from quorepo.storage.disk.disk_space import RECOVERY_PERCENT
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.ownership import node_user, service_account, user_name
+from quorepo.storage.disk.presence import exists, is_dir, matching
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
@@ -65,7 +66,7 @@ def check_data_directory(machine: Machine) -> Iterator[Finding]:
     """Checks that the data directory exists, is private, is this node's, and has a known format."""
     path = machine.config.node.data_dir
     name = machine.config.node.name
-    if not path.is_dir():
+    if not is_dir(path):
         parent = _existing(path)
         if os.access(parent, os.W_OK | os.X_OK):
             yield Finding(2, "info", f"{path} does not exist yet; the first start creates it")
@@ -122,7 +123,7 @@ def _wrong_owner(data_dir: Path) -> Finding | None:
     if not os.access(data_dir, os.R_OK | os.X_OK):
         return None  # already reported
     # Not `node_user` first: a start as root under an older release has taken boots.json.
-    uid = me or (identity.exists() and identity.stat().st_uid) or service_account(data_dir)
+    uid = me or (exists(identity) and identity.stat().st_uid) or service_account(data_dir)
     if not uid:
         return None  # root can open everything
     wrong = []
@@ -213,7 +214,7 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
         content = json.loads((path / "node.json").read_bytes())
         version, owner = int(content["format_version"]), str(content["node"])
     except FileNotFoundError:
-        filled = [d for d in ("journal", "groups") if any((path / d).glob("*"))]
+        filled = [d for d in ("journal", "groups") if any(matching(path / d, "*"))]
         if not filled:
             return None
         return Finding(
@@ -380,6 +381,6 @@ def _limit_of(process: int) -> int | None:
 
 def _existing(path: Path) -> Path:
     """The nearest folder above that exists."""
-    while not path.is_dir() and path != path.parent:
+    while not is_dir(path, on_error=False) and path != path.parent:
         path = path.parent
     return path

@@ -40,6 +40,7 @@ from quorepo.rpc.node.healthcheck import own_endpoint
 from quorepo.rpc.node.stored_identity import was_member
 from quorepo.storage.certainty import NOTHING_CHANGED
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 from quorepo.storage.text_files import as_utf8
 from quorepo.v1 import cluster_pb2
@@ -170,7 +171,7 @@ def _check_advertised_url(machine: Machine) -> Finding:
     failure = asyncio.run(probe_url(url, machine.timeout_s))
     if not failure:
         return Finding(10, "ok", "advertise.http_url: answering")
-    has_answered = answered_marker(machine.config).exists()
+    has_answered = exists(answered_marker(machine.config), on_error=False)
     problem = url_problem(url, failure, is_down=has_answered)
     if has_answered:
         return Finding(10, "error", problem.what, problem.next_step)

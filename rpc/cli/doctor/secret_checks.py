@@ -20,6 +20,7 @@ from quorepo.rpc.node.stored_identity import (
     refuse_new_host_name,
     unused_secret_warning,
 )
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import ConfigError
 
 
@@ -106,7 +107,7 @@ def check_peer_certificate(machine: Machine) -> Iterator[Finding]:
         yield Finding(7, "warning", what, step)
 
     tls = machine.config.cluster.tls
-    if not machine.config.cluster.peers and not tls.certificate_file.exists():
+    if not machine.config.cluster.peers and not exists(tls.certificate_file):
         yield Finding(
             7,
             "info",

@@ -45,6 +45,7 @@ from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.rpc.node.requirements import check_machine
 from quorepo.storage.certainty import NOTHING_CHANGED
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import FatalError, QuorepoError, Rejected
 from quorepo.types import Revision
 
@@ -192,14 +193,14 @@ def _make_startable(node: NodeConfig) -> None:
     A founder makes its certificate when it starts. A node that joins expects its certificate and
     its tokens from a member, and no member is left.
     """
-    if not node.auth.tokens_file.exists():
+    if not exists(node.auth.tokens_file):
         raise Rejected(
             f"the node could not start without {node.auth.tokens_file}",
             unchanged=True,
             next_step="bring that file back, or restore into a folder of quorepo init --bootstrap",
         )
     files = tls_files(node)
-    if files.certificate.exists() or node.cluster.makes_its_certificate:
+    if exists(files.certificate) or node.cluster.makes_its_certificate:
         return
     if files.ca_key is None:
         raise Rejected(

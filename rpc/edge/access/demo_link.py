@@ -12,6 +12,7 @@ from quorepo.rpc.common.loopback import is_local_endpoint
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.request.rights import Identity
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import Unauthenticated
 from quorepo.storage.processes.external_calls import STALLED_S, ExternalCall
 
@@ -40,4 +41,8 @@ class DemoLink:
         return identity
 
     def _code(self) -> bytes:
-        return self._file.read_bytes().strip() if self._is_local and self._file.exists() else b""
+        return (
+            self._file.read_bytes().strip()
+            if self._is_local and exists(self._file, on_error=False)
+            else b""
+        )

@@ -11,6 +11,7 @@ import time
 from quorepo.cluster.backup.fence_record import REHEARSAL_FILE
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import QuorepoError
 
 _KEPT_S = 0.2  # so that a burst of deliveries asks the core once
@@ -21,7 +22,7 @@ class OutboundPolicy:
 
     def __init__(self, core: Core, node: NodeSection) -> None:
         self._core = core
-        self.is_rehearsal = (node.data_dir / REHEARSAL_FILE).exists()
+        self.is_rehearsal = exists(node.data_dir / REHEARSAL_FILE)
         self._may_send_until = -math.inf
 
     async def reason(self, *, learner_may: bool = False) -> str:

@@ -21,6 +21,7 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import BAD_BLOCK
 
 _FILES = 8  # of a full set
@@ -121,7 +122,7 @@ class FileSet:
         return self._folder / f"{self._name}-{number:08}.jsonl"
 
     def _numbers(self) -> list[int]:
-        paths = self._folder.glob(f"{self._name}-{'[0-9]' * 8}.jsonl")
+        paths = matching(self._folder, f"{self._name}-{'[0-9]' * 8}.jsonl")
         return sorted(int(path.stem[-8:]) for path in paths)
 
     def _last_time_ms(self, number: int) -> int | None:

@@ -28,6 +28,7 @@ from quorepo.rpc.edge.request.reply import FilePart, unreadable
 from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.caches import sized_cache
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import (
     BuiltPack,
@@ -408,10 +409,11 @@ class FetchFiles:
         # The edge may start before the core, and `parents` would leave the data directory open.
         for folder in (self._folder.parent, self._folder):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in (*self._folder.glob("fetch-*"), *self._folder.glob("read-*")):
-            path.unlink(missing_ok=True)
-        for folder in (*self._folder.glob("merge-*"), *self._folder.glob("preview-*")):
-            shutil.rmtree(folder)
+        for path in matching(self._folder, "*", on_error=()):
+            if path.name.startswith(("fetch-", "read-")):
+                path.unlink(missing_ok=True)
+            elif path.name.startswith(("merge-", "preview-")):
+                shutil.rmtree(path)
 
     def new(self) -> Path:
         """Returns an unused path for a temporary file, such as a pack built for a fetch. The caller

@@ -11,7 +11,6 @@ import asyncio
 import collections
 import datetime
 import hashlib
-import os
 from pathlib import Path
 
 import aiohttp
@@ -24,6 +23,7 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.background import BackgroundJob, NeedsOperator
 from quorepo.rpc.edge.health.url_problems import UrlState
 from quorepo.rpc.edge.http_resolvers import ConfiguredHosts
+from quorepo.storage.disk.presence import exists
 
 _INTERVAL_S = 5.0
 _TIMEOUT_S = 5.0
@@ -132,7 +132,7 @@ class UrlProbe:
     async def _step(self) -> None:
         failure = await probe_url(self._config.advertise.http_url, _TIMEOUT_S, self._resolver)
         # On disk, because a reboot is when a proxy most often fails to start.
-        has_answered = await asyncio.to_thread(os.path.exists, self._marker)
+        has_answered = await asyncio.to_thread(exists, self._marker, on_error=False)
         self._failed.append(bool(failure))
         if failure:
             if sum(self._failed) >= _FAILURES_MIN:

@@ -36,6 +36,7 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import CHANGES_KIND, ENTRIES_KIND, derived_name
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.builder.fetch_jobs import Derive
 from quorepo.storage.git.tables.pack_changes import CHANGES_OBJECTS_MIN, SMALL_CHANGES_OBJECTS_MIN
@@ -100,7 +101,7 @@ def packs_without_tables(
     if sum(row.object_count for row in rows) < min(_BATCH_OBJECTS_MIN, CHANGES_OBJECTS_MIN):
         return []
     paths = partial(repository.layout.pack_paths, repository.repository_id)
-    return [row.digest for row in rows if paths(row.digest)[0].exists()]
+    return [row.digest for row in rows if exists(paths(row.digest)[0], on_error=False)]
 
 
 def _listing(folder: Path) -> set[str]:

@@ -31,6 +31,7 @@ from quorepo.rpc.edge.reads.query_workers import Queries, timeout_error
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.caches import trim
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.blame.blame import BlameInterrupted, BlameState
@@ -386,7 +387,7 @@ def _cached_count(caches: Caches) -> int:
 
 def remove_streams_of(data_dir: Path, pid: int) -> None:
     """Deletes the temporary files of streamed query results that the ended process `pid` left."""
-    for file in (data_dir / "tmp").glob(f"read-{pid}-*.parts"):
+    for file in matching(data_dir / "tmp", f"read-{pid}-*.parts", on_error=()):
         file.unlink(missing_ok=True)
 
 

@@ -27,6 +27,7 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.request_context import current_request, user_served
 from quorepo.rpc.edge.shared_calls import Notify, SharedCalls
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import AbsentPack, DamagedPack, Unavailable
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.shares import Slots
@@ -388,4 +389,4 @@ def _pack_files(repository: PackSetDescription, digests: Iterable[bytes]) -> Ite
 
 
 def _exist(files: Iterable[Path]) -> bool:
-    return all(file.exists() for file in files)
+    return all(exists(file, on_error=False) for file in files)

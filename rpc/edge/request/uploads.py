@@ -19,6 +19,7 @@ from quorepo.rpc.edge.request.node_counts import BODY_BYTES, NodeCounts
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, StorageFull, Unavailable
 
 _BATCH_BYTES = 1024 * 1024  # one hop to a thread per MiB
@@ -286,9 +287,13 @@ def remove_abandoned_uploads(layout: GroupLayout) -> int:
         How many files.
     """
     count = 0
-    for path in layout.quarantine.glob("upload-*.tmp"):
+    for path in matching(layout.quarantine, "upload-*.tmp", on_error=()):
         pid = path.name.split("-")[1]
-        if not pid.isdigit() or int(pid) == os.getpid() or not Path("/proc", pid).exists():
+        if (
+            not pid.isdigit()
+            or int(pid) == os.getpid()
+            or not exists(Path("/proc", pid), on_error=True)
+        ):
             path.unlink(missing_ok=True)
             count += 1
     return count

@@ -11,6 +11,7 @@ import jinja2
 
 from quorepo.rpc.common.labels import with_label
 from quorepo.rpc.edge.web.text import FILTERS
+from quorepo.storage.disk.presence import matching
 from quorepo.version import __version__
 
 _FOLDER = Path(__file__).parent
@@ -28,7 +29,7 @@ class StaticFile(NamedTuple):
 def static_files() -> dict[str, StaticFile]:
     """Returns the icon and the joined style sheets (frame.css first), keyed by extension."""
     folder = _FOLDER / "static"
-    sheets = sorted(folder.glob("*.css"), key=lambda sheet: (sheet.stem != "frame", sheet))
+    sheets = sorted(matching(folder, "*.css"), key=lambda sheet: (sheet.stem != "frame", sheet))
     contents = {
         "css": ("text/css", b"\n".join(sheet.read_bytes() for sheet in sheets)),
         "svg": ("image/svg+xml", (folder / "icon.svg").read_bytes()),

@@ -2,6 +2,7 @@
 
 import pytest
 from support.access import add_user, create, grant, mint, revoke_token
+from support.bad_inodes import make_unreadable
 from support.edge import TOKEN
 
 from quorepo.cluster.backup.fence_record import REHEARSAL_FILE
@@ -93,3 +94,7 @@ def test_a_rehearsal_is_silent(api, tmp_path):
     (tmp_path / REHEARSAL_FILE).touch()
     section = node.edge.config.node.model_copy(update={"data_dir": tmp_path})
     assert "rehearsal" in node.do(OutboundPolicy(node.edge.base.core, section).reason())
+
+    make_unreadable(tmp_path / REHEARSAL_FILE)
+    with pytest.raises(OSError, match=REHEARSAL_FILE):
+        OutboundPolicy(node.edge.base.core, section)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from support.bad_inodes import make_unreadable
 from support.core_parts import peer_clients
 from support.peer_certificates import credentials_of
 from support.peer_nodes import wait_until
@@ -168,3 +169,14 @@ async def test_founders_with_different_secrets_are_told_to_share_one(
         with contextlib.suppress(asyncio.CancelledError):
             await forming
         await clients.close()
+
+
+def test_unreadable_tls_files_are_named_and_not_replaced(machine):
+    machine.form_cluster()
+    keys = "certificate_file", "ca_file", "ca_key_file"
+    paths = [make_unreadable(getattr(machine.config.cluster.tls, key)) for key in keys]
+
+    with pytest.raises(OSError, match=paths[0].name):
+        machine.start()
+    assert paths[0].name in "".join(file_problems(machine.config))
+    assert all(path.is_symlink() for path in paths)
