@@ -45,6 +45,7 @@ from quorepo.storage.disk.layout import (
     write_durably,
 )
 from quorepo.storage.disk.placing import RepositoryPacks, place_packs
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import CorruptPack, DamagedState, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
@@ -103,14 +104,14 @@ class StagedSnapshot:
     @property
     def received_bytes(self) -> int:
         """The number of bytes of the snapshot's database that have been downloaded."""
-        if self.database.exists():
+        if exists(self.database, on_error=False):
             return self.manifest.database_bytes
-        return self._part.stat().st_size if self._part.exists() else 0
+        return self._part.stat().st_size if exists(self._part, on_error=False) else 0
 
     @property
     def complete(self) -> bool:
         """Whether the snapshot's state database is fully downloaded and verified."""
-        return self.database.exists()
+        return exists(self.database, on_error=False)
 
     def write(self, chunks: Sequence[bytes]) -> None:
         """Appends downloaded chunks to the snapshot's partial database file. Raises OSError."""
@@ -250,7 +251,7 @@ def finish_interrupted(layout: GroupLayout, store: StateStore, journal: Journal)
     Call it right after opening `store`, before the engine opens the group's log. Raises FatalError.
     """
     record = _folder(layout) / "SWITCH"
-    if not record.exists():
+    if not exists(record):
         return
     manifest = _read_manifest(record)
     if manifest is None:
@@ -263,7 +264,7 @@ def finish_interrupted(layout: GroupLayout, store: StateStore, journal: Journal)
         # The old state is in effect and the old log goes with it. A half-installed database is
         # gone.
         failpoint("snapshot.recover.before_forget")
-        if (_folder(layout) / "database.sqlite3").exists():
+        if exists(_folder(layout) / "database.sqlite3"):
             record.unlink()
             fsync_dir(record.parent)
         else:
@@ -292,7 +293,7 @@ def _read_manifest(path: Path) -> peer_pb2.SnapshotManifest | None:
 
 def _remove(layout: GroupLayout) -> None:
     folder = _folder(layout)
-    if folder.exists():
+    if exists(folder):
         # SWITCH last: as long as it is there, the rest is known to be left over.
         for path in sorted(folder.iterdir(), key=lambda path: path.name == "SWITCH"):
             path.unlink()

@@ -27,6 +27,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
 )
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import DamagedState, FatalError
 from quorepo.storage.failpoints import failpoint
@@ -84,7 +85,7 @@ def read_origin(path: Path) -> Origin | None:
     """Returns whether an unconfirmed state file is marked as copied from a peer or as accepted by
     the operator; None if it has no mark.
     """
-    return next((one for one in Origin if os.path.exists(f"{path}{one.value}")), None)
+    return next((one for one in Origin if exists(f"{path}{one.value}")), None)
 
 
 def forget_origin(path: Path) -> None:
@@ -103,7 +104,7 @@ def out_of_service_file(layout: GroupLayout) -> str:
 
 def refuse_out_of_service(layout: GroupLayout) -> None:
     """Raises DamagedState if the group's state is marked as unusable until it is repaired."""
-    if os.access(out_of_service_file(layout), os.F_OK):
+    if exists(out_of_service_file(layout)):
         raise DamagedState("it is out of service until it is repaired")
 
 
@@ -113,7 +114,7 @@ def check_current(layout: GroupLayout) -> None:
     Readers would take that for a state that does not exist yet, and refuse all requests without
     end.
     """
-    if not layout.state_name.exists():
+    if not exists(layout.state_name):
         raise FatalError(f"{layout.state_name} is missing", exit_code=FatalError.EXIT_IO_ERROR)
 
 

@@ -35,6 +35,7 @@ from quorepo.cluster.state.rows import (
 from quorepo.cluster.state.sums.checks import check_applied
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, QuorepoError
 
 # Equal versions mean equal content. A version is (how often a file was opened, SQLite's count of
@@ -74,9 +75,9 @@ class NonblockingReader:
 
         Reads at equal versions give equal results.
         """
-        if self._is_closed or os.access(self._wrong_disk, os.F_OK):
+        if self._is_closed or exists(self._wrong_disk, on_error=True):
             return None
-        if os.access(self._out_of_service, os.F_OK):
+        if exists(self._out_of_service, on_error=True):
             return None
         try:
             # CURRENT is never written in place, so the same file has the same content.

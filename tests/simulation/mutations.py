@@ -345,7 +345,7 @@ MUTATIONS: dict[str, Change] = {
         "pass",
     ),
     "interrupted switch left as it is": source(
-        staging, "finish_interrupted", "if not record.exists():", "if True:"
+        staging, "finish_interrupted", "if not exists(record):", "if True:"
     ),
     "received state not compared": source(
         staging.StagedSnapshot,

@@ -30,6 +30,7 @@ from quorepo.storage.disk.layout import (
 from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import link_or_copy
 from quorepo.storage.disk.placing import RepositoryPacks, place_packs
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 
@@ -75,7 +76,7 @@ def install_packs(
     formats = {place.repository_id: place.object_format for place in places}
     # This sync also makes the fetched files durable before they get their final names.
     ensure_repositories(layout, formats, sync=lambda _paths: sync_file_system(layout.state_dir))
-    held, with_derived = [], {path.stem for path in fetched.glob(f"*.{ROOTS_KIND}")}
+    held, with_derived = [], {path.stem for path in matching(fetched, f"*.{ROOTS_KIND}")}
     for place in (one for one in places if one.digest not in lost):
         targets = layout.pack_paths(place.repository_id, place.digest)
         for source, target in zip(fetched_paths(fetched, place.digest), targets, strict=True):
@@ -83,7 +84,7 @@ def install_packs(
             try:
                 link_or_copy(source, target, layout.copies)
             except FileNotFoundError, FileExistsError:
-                if not target.exists():
+                if not exists(target):
                     held.append(
                         RepositoryPacks(place.repository_id, place.object_format, {place.digest})
                     )
@@ -104,7 +105,7 @@ def _install_lfs_files(
     for place in live_lfs_files(state):
         oid = lfs_oid(place.digest)
         assert oid is not None
-        if not is_left_out(place.digest) and not (target := layout.lfs_path(oid)).exists():
+        if not is_left_out(place.digest) and not exists(target := layout.lfs_path(oid)):
             failpoint("restore.install.before_link")
             target.parent.mkdir(mode=0o700, exist_ok=True)
             link_or_copy(fetched_paths(fetched, place.digest)[0], target, layout.copies)

@@ -18,6 +18,7 @@ from quorepo.cluster.backup.archive.timelines import (
 )
 from quorepo.cluster.backup.restore.restore_plan import CAUSE, RestorePlan
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
 
@@ -43,7 +44,7 @@ class OwnArchive:
         self.next_number = max(timeline_numbers(source), default=0) + 1
         self.supersedes = ""  # the cluster that takes no writes after the claim
         folder = StoreUrl.parse(url).folder if url else None
-        if not url or (folder and not folder.exists()):
+        if not url or (folder and not exists(folder)):
             return
         own = Archive.open(url, key_file)
         numbers = timeline_numbers(own)

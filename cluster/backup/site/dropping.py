@@ -19,6 +19,7 @@ from quorepo.cluster.disk.pending import PendingChange, revocations_first
 from quorepo.cluster.members.lost_majority import Survivor
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.state.failing_entry import REMEDY, FailingEntry
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import Rejected
 
 KEPT_FOLDER = "before-recover"  # in the data directory; nothing but the operator deletes there
@@ -136,7 +137,7 @@ def keep_journal(survivor: Survivor, dropped: Sequence[PendingChange]) -> Path:
     """
     (survivor.data_dir / KEPT_FOLDER).mkdir(mode=0o700, exist_ok=True)
     kept = survivor.data_dir / KEPT_FOLDER / survivor.cluster_id
-    if kept.exists():  # of an interrupted run, which has not changed the journal
+    if exists(kept):  # of an interrupted run, which has not changed the journal
         shutil.rmtree(kept)
 
     shutil.copytree(survivor.data_dir / "journal", kept / "journal")

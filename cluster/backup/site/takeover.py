@@ -65,6 +65,7 @@ from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
@@ -425,7 +426,7 @@ class Takeover:
         identity = NodeIdentity.open(data_dir, self._survivor.node, start=False)
         for group in self._groups:
             prepared = _state_in(self._scratch / "states", group)
-            if prepared.exists():  # else an earlier run has installed it
+            if exists(prepared):  # else an earlier run has installed it
                 moving = self._scratch / "moving"  # a copy, because installing takes the file away
                 _remove(moving)
                 moving.mkdir()
@@ -467,5 +468,5 @@ def _state_in(folder: Path, group: int) -> Path:
 
 
 def _remove(folder: Path) -> None:
-    if folder.exists():
+    if exists(folder):
         shutil.rmtree(folder)
