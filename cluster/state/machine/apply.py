@@ -25,7 +25,7 @@ only meets REVERIFY again, because prune epochs never come back.
 No command deletes expired answers: each entry deletes a few of the oldest (`_advance`). A retry
 gets an expired answer for as long as it is there, and REQUEST_EXPIRED afterwards.
 
-A kept answer names its asker from level 7 on. Another actor gets it only for the same request.
+A kept answer names its asker from level 7 on. No other actor gets it.
 
 The members of a shared entry pass through all of this one by one; the entry itself keeps no answer.
 
@@ -301,7 +301,7 @@ def _apply_once(
     known = batch.result(command.request_id, scope)
     if known is not None:
         first = log_pb2.Result.FromString(known)
-        if is_foreign(first, command.actor, command.request_digest):
+        if is_foreign(first, command.actor):
             problem = "the request id is that of another caller's request"
             return Applied(result=rejection(log_pb2.REJECTION_REASON_FOREIGN_REQUEST, problem))
         return Applied(result=first)

@@ -21,7 +21,6 @@ from quorepo.storage.errors import FatalError, InvalidArgument
 
 COMMAND_VERSION = 1
 REQUEST_ID_BYTES = 16
-EXACT_DIGEST_BYTES = 16  # of a request digest; only the edge compares the rest
 # Bounds of a command's first-seen time; apply.py explains them.
 REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
 FIRST_SEEN_AHEAD_MS_MAX = 24 * 60 * 60 * 1000
@@ -152,12 +151,9 @@ def command_scope(command: log_pb2.Command) -> str:
             return ""
 
 
-def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
-    """Returns whether a request id collides: the result stored under it (`kept`) came from a
-    different request by a different user.
-    """
-    stored = kept.asker.request_digest[:EXACT_DIGEST_BYTES]
-    return stored not in (b"", request_digest[:EXACT_DIGEST_BYTES]) and kept.asker.actor != actor
+def is_foreign(kept: log_pb2.Result, actor: str) -> bool:
+    """Returns whether the result that is stored under a request id belongs to another user."""
+    return kept.HasField("asker") and kept.asker.actor != actor
 
 
 def malformed(command: log_pb2.Command, group: int) -> str | None:

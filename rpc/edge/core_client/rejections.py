@@ -141,7 +141,7 @@ def reuse_refusal(kept: log_pb2.Result, actor: str, request_digest: bytes) -> Re
     """Returns an error if the result stored under this request id belongs to another caller or to a
     different request; otherwise None.
     """
-    if is_foreign(kept, actor, request_digest):
+    if is_foreign(kept, actor):
         return foreign_request()
     return reused_request() if is_other_request(kept.asker.request_digest, request_digest) else None
 

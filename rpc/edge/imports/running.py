@@ -293,9 +293,7 @@ class Imports:
     def _repeated(self, name: str, origin: Origin) -> Operation | None:
         known = self._operations.get(name)
         if known and origin.ctx and known.actor != origin.actor:
-            is_same = known.request_digest == origin.ctx.request_digest
-            if not (is_same and self._is_shown(known, origin.ctx.identity)):
-                raise foreign_request()
+            raise foreign_request()
         is_binding = known and known.state in ("running", "done")  # a failed one may be corrected
         if known and is_binding and is_other_request(known.request_digest, origin.request_digest):
             raise reused_request()

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import hashlib
 
-from quorepo.cluster.state.machine.commands import EXACT_DIGEST_BYTES
-
+_EXACT_BYTES = 16
 _PART_BYTES = 8
 
 
@@ -24,7 +23,7 @@ def chained(digest: bytes, *pieces: bytes) -> bytes:
     for piece in pieces:
         hasher = hashlib.sha256(digest)
         hasher.update(piece)
-        digest = hasher.digest()[:EXACT_DIGEST_BYTES]
+        digest = hasher.digest()[:_EXACT_BYTES]
     return digest
 
 
@@ -34,23 +33,23 @@ def joined(exact: bytes, head: bytes, whole: bytes) -> bytes:
     """
     if exact == head == whole:
         return exact
-    return exact[:EXACT_DIGEST_BYTES] + head[:_PART_BYTES] + whole[:_PART_BYTES]
+    return exact[:_EXACT_BYTES] + head[:_PART_BYTES] + whole[:_PART_BYTES]
 
 
 def long_form(digest: bytes) -> bytes:
     """Converts a request's digest from the short format (one hash) to the long one (three hashes);
     a long digest is returned unchanged.
     """
-    return digest + 2 * digest[:_PART_BYTES] if len(digest) == EXACT_DIGEST_BYTES else digest
+    return digest + 2 * digest[:_PART_BYTES] if len(digest) == _EXACT_BYTES else digest
 
 
 def is_same_request(stored: bytes, asked: bytes) -> bool:
     """Returns whether two content hashes belong to the same request, comparing only as much of a
     streamed request as was received.
     """
-    if stored[:EXACT_DIGEST_BYTES] == asked[:EXACT_DIGEST_BYTES]:
+    if stored[:_EXACT_BYTES] == asked[:_EXACT_BYTES]:
         return True
-    first, second = (long_form(digest)[EXACT_DIGEST_BYTES:] for digest in (stored, asked))
+    first, second = (long_form(digest)[_EXACT_BYTES:] for digest in (stored, asked))
     return bool(first and second) and (first.startswith(second) or second.startswith(first))
 
 
@@ -59,5 +58,5 @@ def is_other_request(stored: bytes, asked: bytes) -> bool:
     if not stored or not asked or is_same_request(stored, asked):
         return False
     # An older release may have stored this very request, with another token or other chunks.
-    may_vary = long_form(asked) != long_form(asked[:EXACT_DIGEST_BYTES])
-    return not (may_vary and len(stored) == EXACT_DIGEST_BYTES)
+    may_vary = long_form(asked) != long_form(asked[:_EXACT_BYTES])
+    return not (may_vary and len(stored) == _EXACT_BYTES)

@@ -1,4 +1,4 @@
-"""A different request under a used request id is refused; a true repeat is not."""
+"""A different request or another user under a used request id is refused; a retry is not."""
 
 import copy
 import uuid
@@ -65,7 +65,7 @@ def told(api, token, call):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_every_write_refuses_a_different_request(api, clients, other, app, name):
+def test_every_write_refuses_a_different_request_and_another_user(api, clients, other, app, name):
     node = SimpleNamespace(http=f"http://{api.under_test.address}", alive=lambda: True)
     call = once.request_of(name, clients[0], app, SimpleNamespace(nodes={"n1": node}, token=TOKEN))
     first = told(api, TOKEN, call)
@@ -81,9 +81,7 @@ def test_every_write_refuses_a_different_request(api, clients, other, app, name)
     assert FOREIGN in told(api, other, Call(call.method, different))
     assert REUSED in told(api, TOKEN, Call(call.method, different))
     assert told(api, TOKEN, call) == first
-    # These answers go to the first actor alone.
-    if not name.endswith(("FromBundle", "DeleteRepository", "UndeleteRepository")):
-        assert told(api, other, call) == first
+    assert FOREIGN in told(api, other, call)
 
 
 def test_a_change_of_access_is_refused_for_a_user_of_the_file_too(clients, app):

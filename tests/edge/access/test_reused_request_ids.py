@@ -1,4 +1,4 @@
-"""A caller's different request under its own used id is refused, and so is any other user's."""
+"""A caller's different request under its own used id is refused."""
 
 import hashlib
 
@@ -96,6 +96,19 @@ def test_a_commit_with_another_path_or_content_is_refused(api, client, app, once
     in_pieces(api, app, request_id, [b"a", b"b"], [b"c"])
     with pytest.raises(grpc.RpcError, match=REUSED):
         in_pieces(api, app, request_id, [b"a"], [b"b", b"c"])
+
+
+def test_a_forced_change_is_another_request(client, app, once):
+    fork = client.repositories.fork(app, f"{app}-fork").path
+    put(client, fork, "second", b"")
+
+    def fetch(**options):
+        return client.operations.fetch_ref(app, "main", "main", source_repository=fork, **options)
+
+    first = fetch(**once)
+    with pytest.raises(errors.ApiError, match=REUSED):
+        fetch(force=True, **once)
+    assert fetch(**once) == first
 
 
 def test_another_bundle_for_the_same_path_is_refused(client, app, once, tmp_path):

@@ -39,7 +39,8 @@ def test_a_running_import_belongs_to_its_caller_and_ends_with_the_grant(api, sou
         assert [sees(api, operation, who) for who in (user, colleague, lead)] == [True, False, True]
         cancel = PB.CancelOperationRequest(name=operation.name)
         assert api.refused(api.imports.CancelOperation, cancel, colleague.token).code == "NOT_FOUND"
-        assert "another caller's request" in api.refused(*call, colleague.token).text
+        for other in colleague, lead:
+            assert "another caller's request" in api.refused(*call, other.token).text
         revoke(api, user.user, f"{team}/")
     finally:
         proceed.set()

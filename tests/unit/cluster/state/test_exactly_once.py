@@ -165,7 +165,8 @@ def test_a_stored_result_names_its_requester_only_if_the_command_has_a_digest(
     assert ask("alice", digest).HasField("asker") == bool(digest)
     machine.log.now_ms += HOUR_MS
     foreign = log_pb2.REJECTION_REASON_FOREIGN_REQUEST
-    assert ask("bob", b"second").rejection.reason == (foreign if digest else 0)
+    for asked in digest, b"second":
+        assert ask("bob", asked).rejection.reason == (foreign if digest else 0)
 
 
 def test_retry_of_a_directory_command_gets_the_first_result() -> None:
