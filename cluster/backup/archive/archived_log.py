@@ -140,6 +140,20 @@ class ArchivedLog:
         """
         return self._stamps("receipts", from_index)
 
+    def last_sign_of_life(self) -> tuple[int, int]:
+        """Returns the log's last index, and the last time at which its group is known to have had a
+        majority, in Unix ms. Both are 0 for an empty log.
+        """
+        base_index = max((one.log_index for one in self.bases()), default=0)
+        receipt = max(self.receipts(base_index), default=Stamp(base_index, 0, 0))
+        index, time_ms = receipt.log_index, receipt.made_ms
+
+        first = max(self.segment_indexes(index), default=0)
+        segment = self._segment_or_fault(first) if first else None
+        if isinstance(segment, archive_pb2.Segment) and segment.entries:
+            return segment.last_index, max(time_ms, segment.entries[-1].time_ms)
+        return max(index, first), time_ms
+
     def recorded_oldest_bases(self) -> list[Stamp]:
         """Lists the snapshots that `backup expire` has recorded as the oldest that it kept.
 

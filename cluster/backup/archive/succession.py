@@ -10,9 +10,11 @@ agree.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from quorepo.cluster.backup.archive.archive import Archive
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.core_feed import now_ms
 from quorepo.cluster.backup.archive.faults import (
     ArchiveDamaged,
     ArchiveUnavailable,
@@ -21,11 +23,50 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.empty_disk_advice import advice_to_empty
-from quorepo.storage.errors import OutcomeUnknown
+from quorepo.storage.errors import OutcomeUnknown, Rejected
 from quorepo.storage.failpoints import failpoint
 
 _LEASES = "leases"
 _CLOCK_RATE_MAX = 1.05  # of this machine's clock against the clock of a lease's holder
+_QUIET_MS = 600_000  # a cluster that has been silent for so long will hardly write during a watch
+_WATCH_INTERVAL_S = 1.0
+
+
+def watch_time_s(segment_interval_s: float) -> float:
+    """Returns how long a recovery watches the archive, so that a busy cluster writes to it."""
+    return min(2 * segment_interval_s + 4, 60)
+
+
+class ArchiveWatch:
+    """Notices that the cluster of a timeline still writes to the archive.
+
+    A recovery assumes that its cluster has lost its majority. If the archive advances, the
+    recovered disk is probably a copy, and must not supersede the real cluster.
+    """
+
+    def __init__(self, logs: Collection[ArchivedLog], watch_s: float) -> None:
+        """Begins to watch. The time until `refuse_advance` counts toward `watch_s`."""
+        self._seen = {log: log.last_sign_of_life() for log in logs}
+        is_recent = any(now_ms() - time_ms < _QUIET_MS for _, time_ms in self._seen.values())
+        self._ends_at = time.monotonic() + (watch_s if is_recent else 0)
+
+    def refuse_advance(self, say: Callable[[str], None]) -> None:
+        """Waits for the watch's end. Raises Rejected as soon as a log has advanced."""
+        if (left_s := self._ends_at - time.monotonic()) > 1:
+            say(f"watching for {left_s:.0f} s whether the old cluster still writes to the archive")
+
+        while True:
+            left_s = self._ends_at - time.monotonic()
+            if any(log.last_sign_of_life() > seen for log, seen in self._seen.items()):
+                raise Rejected(
+                    "the cluster still writes to its archive, and a recovery would supersede it",
+                    unchanged=True,
+                    next_step="for a trial on a copy, remove backup.url from its configuration; "
+                    "otherwise stop the other nodes first",
+                )
+            if left_s <= 0:
+                return
+            time.sleep(min(left_s, _WATCH_INTERVAL_S))
 
 
 def lease_name(timeline: int, lease_ms: int) -> str:

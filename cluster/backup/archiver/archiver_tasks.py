@@ -26,6 +26,7 @@ from quorepo.cluster.backup.archive.maintenance.trial_report import last_verific
 from quorepo.cluster.backup.archive.replay import oldest_moment
 from quorepo.cluster.backup.archive.rivals import OtherHistory, record_rival
 from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.succession import watch_time_s
 from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable, OwnNode
 from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost, StoredFilesLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline, had_archive
@@ -116,6 +117,7 @@ class Archiver:
                     self._groups,
                     allow_unencrypted=self._allow_unencrypted,
                     requests=lambda: self.view.requests,
+                    watch_s=watch_time_s(self._config.segment_interval_s),
                 )
             return self._timeline
 

@@ -32,12 +32,15 @@ class OwnTimeline:
         *,
         allow_unencrypted: bool = False,
         requests: Callable[[], Sequence[archiver_pb2.BackupWish]] = tuple,
+        watch_s: float = 0.0,
     ) -> None:
-        """`requests` returns the open backup requests."""
+        """`requests` returns the open backup requests. For `watch_s` after a recovery, the old
+        cluster is not superseded."""
         self.archive, self.node = archive, node
         self._cluster_id, self._groups = cluster_id, groups
         self._allow_unencrypted = allow_unencrypted
         self._requests = requests
+        self._watch_s = watch_s
         self._spent: set[bytes] = set()  # the ids of base requests that have met an archive
         self._owned: archive_pb2.Timeline | None = None
         self._lock = threading.Lock()
@@ -114,12 +117,31 @@ class OwnTimeline:
         if newest and newest.cluster_id == self._cluster_id:
             return  # a peer has just claimed it
         if newest and newest.cluster_id == former_id and newest.number < wanted.number:
+            if wanted.cause == "recover":  # a take-over may replace a live site
+                self._refuse_live_parent(newest.number, wanted.begun_ms)
             wanted.parent = newest.number
             return
         if wanted.number in numbers and (self._owned or self._has_own_log(wanted.number)):
             return  # the store lost the record
         owner = f"cluster {newest.cluster_id}" if newest else "an unknown cluster"
         raise _foreign(f"timeline {numbers[-1]} belongs to {owner}")
+
+    def _refuse_live_parent(self, parent: int, recovered_ms: int) -> None:
+        """Refuses to supersede a cluster that still had a majority after this one was recovered
+        from its disk without the archive.
+
+        It compares dates, so that neither a restart nor a quiet moment ends the refusal.
+        """
+        is_early = 0 <= now_ms() - recovered_ms < 1000 * self._watch_s
+        logs = (ArchivedLog(self.archive, parent, group) for group in self._groups)
+        if any(log.last_sign_of_life()[1] > recovered_ms for log in logs):
+            raise ArchiveUnusable(
+                "the old cluster has written to the archive since this one was recovered from it",
+                next_step="for a trial on a copy, remove backup.url from its configuration; "
+                "otherwise stop the old cluster's nodes, and give this cluster a new backup.url",
+            )
+        if is_early:
+            raise CoreUnavailable("the old cluster may be about to write to the archive")
 
     def _check_key(self) -> None:
         """Refuses to begin an archive without a key, unless that is allowed or it was emptied."""

@@ -25,7 +25,7 @@ from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.backup.archive.needed_files import holdings
-from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
+from quorepo.cluster.backup.archive.succession import ArchiveWatch, longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.backup.restore.cut_operations import repair_half_done_operations
@@ -96,6 +96,7 @@ class TakeoverSettings:
     url: str = ""
     key_file: Path | None = None
     lease_s: float = 0.0
+    watch_s: float = 0.0  # for that long, a recovery watches whether the archive advances
     without_archive: bool = False
     fresh_ms: int = 0  # the survivor has every write that was acknowledged before
     exported: bool = False  # the survivor's history continues, whatever others there are
@@ -126,6 +127,7 @@ class Takeover:
         self._record = begun or RecoveryProgress(str(uuid.uuid4()), survivor.cluster_id)
         self._record.survivor = survivor
         self._archive: Archive | None = None
+        self._watch: ArchiveWatch | None = None
         self.logs: dict[int, ArchivedLog] = {}  # of the old timeline, if they are to be read
         if self._record.report is None:
             self._find_timeline()
@@ -147,6 +149,9 @@ class Takeover:
             archive = self._archive = Archive.open(settings.url, settings.key_file)
             fence_record = renewed_fence_record(archive, fence_record)
             self.logs = {g: ArchivedLog(archive, fence_record.timeline, g) for g in self._groups}
+            # A take-over may replace a live site. After the claim, it is too late to refuse.
+            if settings.cause == "recover" and not fence_record.superseded_by:
+                self._watch = ArchiveWatch(self.logs.values(), settings.watch_s)
         if settings.url and (later := fence_record.superseded_by):
             owner = owner_of(self._archive, later) if self._archive else None
             if owner != record.cluster_id:
@@ -238,8 +243,11 @@ class Takeover:
     def claim(self, say: Callable[[str], None]) -> None:
         """Fences the old cluster, by creating the next timeline in the archive.
 
-        Raises the errors of `supersede`.
+        Raises the errors of `supersede`. A recovery raises Rejected if the archive advances.
         """
+        if self._watch:
+            self._watch.refuse_advance(say)
+
         self._record.save(self._data_dir)
         failpoint("recover.after_begin")
         if self._archive is None:

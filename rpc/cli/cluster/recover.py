@@ -90,7 +90,8 @@ def recover(
     longest. It never joins two histories, as machines from snapshots may have.
 
     With backup.url, the command also supersedes the old cluster in the archive, waits until its
-    lease has expired, and fetches any missing data from the archive.
+    lease has expired, and fetches any missing data from the archive. It refuses if it sees the old
+    cluster still write there.
 
     If you can still start a majority, do that instead. Members of the old cluster must stay off;
     afterwards `quorepo cluster health` prints the commands to add them back.
@@ -104,6 +105,7 @@ def recover(
     require_linux()
     if lost and not flags["drop_failing_entry"]:
         raise click.UsageError("--lost needs --drop-failing-entry")
+    from quorepo.cluster.backup.archive.succession import watch_time_s
     from quorepo.cluster.backup.site.takeover import Takeover
 
     dry_run = flags["dry_run"]
@@ -112,6 +114,7 @@ def recover(
         own = survivors[0]
         settings = dataclasses.replace(
             takeover_settings(node, "recover", flags),
+            watch_s=watch_time_s(node.backup.segment_interval_s),
             exported=flags["exported"],
             drops_failing=flags["drop_failing_entry"],
             lost=lost,

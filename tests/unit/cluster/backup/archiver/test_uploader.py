@@ -29,7 +29,7 @@ from quorepo.cluster.backup.archive.maintenance.archive_purge import purge
 from quorepo.cluster.backup.archive.maintenance.marked_objects import listed_copies
 from quorepo.cluster.backup.archive.sealing import Sealer
 from quorepo.cluster.backup.archive.timelines import read_timeline
-from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects
+from quorepo.cluster.backup.archiver import archiver_node, led_group, needed_objects, own_timeline
 from quorepo.cluster.backup.archiver.archiver_node import CoreUnavailable
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import GroupBackup, PacksLost
@@ -262,6 +262,33 @@ def test_only_a_recovery_of_the_archives_cluster_claims_the_next_timeline(node, 
     assert read_timeline(node.archive, 3).parent == 1
     assert not ArchivedLog(node.archive, 3, 1).segment(1).entries
     node.check_restores(3)
+
+
+def test_a_recovery_without_the_archive_supersedes_only_a_cluster_that_stays_silent(
+    node, root, log, monkeypatch
+):
+    back_up(node.lead())
+    node.machine.log.now_ms = recovered_ms = now_ms() + 1000
+    node.machine.apply(log_pb2.BeginTimeline(number=2, cause="recover", former_cluster_id="own"))
+    node.wait = lambda _: archiver_pb2.CoreBackup(cluster_id="new", groups={1: {"leading_term": 1}})
+
+    def start_after(seconds):
+        monkeypatch.setattr(own_timeline, "now_ms", lambda: recovered_ms + 1000 * seconds)
+        Archiver(BackupSection(url=root.as_uri()), node)._upload(1)
+
+    with pytest.raises(CoreUnavailable, match="about to write"):
+        start_after(5)
+
+    receipt = log.receipt_name(log.receipts()[-1]._replace(made_ms=recovered_ms + 6000))
+    node.archive.create(receipt)
+    before = objects(root)
+    with pytest.raises(ArchiveUnusable, match="old cluster has written"):
+        start_after(86_400)
+    assert objects(root) == before
+
+    node.archive.bucket.delete(receipt)
+    start_after(10)
+    assert read_timeline(node.archive, 2).cluster_id == "new"
 
 
 def test_a_lost_pack_fails_backup_now_until_it_is_back(node, log):

@@ -11,10 +11,11 @@ import pytest
 from click.testing import CliRunner
 from support.backup.archives import ArchivedGroup, failing_after_claim
 from support.every_failpoint import at_every_failpoint
-from support.state.state_log import REPOSITORY, replacement, transaction, update
+from support.state.state_log import REPOSITORY, START_MS, replacement, transaction, update
 from support.state.wrong_rows import change_rows
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.backup.archive import succession
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from quorepo.cluster.backup.archive.succession import lease_name
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
@@ -95,8 +96,8 @@ class Lost:
         return disk
 
     def takeover(self, disk, compared=(), **more):
-        more = {"url": self.root.as_uri()} | more
-        settings = TakeoverSettings(cause="recover", peer_address="here", **more)
+        more = {"url": self.root.as_uri(), "cause": "recover"} | more
+        settings = TakeoverSettings(peer_address="here", **more)
         own, *others = (asyncio.run(inspect_disk(one, (0, 1))) for one in (disk, *compared))
         return Takeover(own, settings, others)
 
@@ -314,6 +315,66 @@ def test_a_copy_of_a_disk_does_not_supersede_a_cluster_that_works(recover_comman
         assert "still works" in recover_command(leaders).stderr
     assert timeline_numbers(archive) == [1]
     assert recover_command({"there": "n1"}).exit_code == 0  # it remembers the stopped survivor
+
+
+class Watched:
+    """The clock of a recovery's watch. The old cluster does `meanwhile` in the third second."""
+
+    def __init__(self, monkeypatch, meanwhile=lambda: None, quiet_s=0):
+        self.now_s, self._meanwhile = 0, meanwhile
+        monkeypatch.setattr(succession, "time", self)
+        monkeypatch.setattr(succession, "now_ms", lambda: START_MS + 1000 * quiet_s)
+
+    def monotonic(self):
+        return self.now_s
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+        if self.now_s == 3:
+            self._meanwhile()
+
+
+@pytest.mark.parametrize("sign", ["segment", "receipt"])
+def test_a_recovery_does_not_supersede_an_archive_that_advances(
+    recover_command, lost, archive, monkeypatch, sign
+):
+    def advance():
+        if sign == "segment":
+            lost.push("b", archived=False)
+            lost.group.write_segment()
+        else:
+            lost.group.log.now_ms += 1000
+            lost.group.write_receipt()
+
+    clock = Watched(monkeypatch, advance)
+    refused = recover_command({})
+    assert (refused.exit_code, clock.now_s) == (EXIT_REFUSED, 3)
+    assert "still writes to its archive" in refused.stderr
+    assert timeline_numbers(archive) == [1]
+    refuse_unfinished_recovery(node_config.load_config(None).node.data_dir)
+
+
+@pytest.mark.parametrize(("quiet_s", "watched_s"), [(60, 8), (3600, 0)])
+def test_a_recovery_waits_only_for_an_archive_with_recent_writes(
+    recover_command, monkeypatch, quiet_s, watched_s
+):
+    clock = Watched(monkeypatch, quiet_s=quiet_s)
+    assert (recover_command({}).exit_code, clock.now_s) == (0, watched_s)
+
+
+@pytest.mark.parametrize("what", ["take-over", "retry after the claim"])
+def test_a_takeover_and_a_retry_continue_although_the_archive_advances(lost, archive, what):
+    lost.push("a")
+    disk = lost.survivor()
+    if what == "take-over":
+        takeover = lost.takeover(disk, cause="promote")
+    else:
+        lost.takeover(disk).claim(print)
+        takeover = lost.takeover(disk)
+
+    lost.push("b")
+    takeover.claim(print)
+    assert timeline_numbers(archive) == [1, 2]
 
 
 @pytest.mark.parametrize("source", ["disk", "archive"])
