@@ -23,6 +23,7 @@ from quorepo.cluster.raft.interface import LogExtent
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.presence import exists
 
 BASES = "backup-bases"  # in the data directory; has a group's folder while its base is written
 
@@ -50,7 +51,7 @@ def writes_base(data_dir: Path, group: int) -> bool:
     It checks the archiver's scratch folder. The archiver's reports are not enough: they come late,
     and stop when the node loses its leadership, although the base continues.
     """
-    return (data_dir / BASES / str(group)).exists()
+    return exists(data_dir / BASES / str(group), on_error=True)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

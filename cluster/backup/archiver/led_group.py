@@ -29,6 +29,7 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import holder_of, stored_among
 from quorepo.cluster.state.machine.rewind_records import last_rewind
 from quorepo.internal.v1 import archive_pb2, archiver_pb2
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import Rejected
 from quorepo.storage.processes.logs import fields
 
@@ -331,7 +332,7 @@ class GroupBackup:
     def _files(self, repository_id: str, digest: bytes) -> set[int]:
         """Returns the modification times of a pack's files on this disk, in nanoseconds."""
         paths = {path for place in self._upload.places(repository_id, digest) for path in place}
-        return {path.stat().st_mtime_ns for path in paths if path.exists()}
+        return {path.stat().st_mtime_ns for path in paths if exists(path, on_error=False)}
 
 
 def _if_recent(gap: tuple[str, int]) -> tuple[str, int]:

@@ -37,6 +37,7 @@ from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
 from quorepo.internal.v1.archive_pb2 import Safeguards
 from quorepo.storage.disk.disk_error import refuse_failed_disk
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.limits import StorageLimits
@@ -89,7 +90,7 @@ def dry_run(settings: RestoreSettings, folder: Path) -> Report:
             run.lost = absent_packs(plan, folder)
             report = run.report(plan) | {"dry_run": True, "cluster_id": None, "refs": _refs(plan)}
             report["needed_bytes"] = needed_bytes + sum(
-                f.stat().st_size for f in folder.glob("*/*")
+                f.stat().st_size for f in matching(folder, "*/*")
             )
             return report | {"estimated_s": math.ceil(planning_s + fetch_seconds(plan))}
 
@@ -272,7 +273,7 @@ class _Run:
         data_dir, directory = self._settings.disk.data_dir, plan.draft.directory
         is_whole = not plan.missing and not self.lost
         (repositories,) = directory.execute("SELECT count(*) FROM paths").fetchone()
-        existing = next(path for path in (data_dir, *data_dir.parents) if path.exists())
+        existing = next(path for path in (data_dir, *data_dir.parents) if exists(path))
         return {
             "dry_run": False,
             "cluster_id": self.attempt.clusters[-1],
@@ -321,7 +322,7 @@ class _Run:
         total = max(map(disk_bytes, stored), default=0)
         for group, sources in plan.sources.items():
             folder = self._scratch(group).quarantine
-            present = set(os.listdir(folder)) if folder.exists() else ()
+            present = set(os.listdir(folder)) if exists(folder) else ()
             total += sum(
                 disk_bytes(source)
                 for source in sources
