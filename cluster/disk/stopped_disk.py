@@ -19,7 +19,13 @@ from quorepo.cluster.packs.gate import inline_packs_of
 from quorepo.cluster.raft.entries import decode_entry
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.database import check_format, connect_writer, finding_damage
+from quorepo.cluster.state.database import (
+    add_missing_tables,
+    add_stand_ins,
+    check_format,
+    connect_writer,
+    finding_damage,
+)
 from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.machine.apply import load_position
@@ -99,6 +105,12 @@ class StoppedDisk:
         state = self._stack.enter_context(contextlib.closing(connect_writer(copy)))
         check_format(state, source, group)
         is_sound = self._check(state, layout)
+        try:
+            add_missing_tables(state)
+        except sqlite3.DatabaseError, DamagedState:
+            if is_sound:
+                raise
+            add_stand_ins(state)  # the rest of a file that cannot grow may be intact
 
         try:
             self._replay(state, group)

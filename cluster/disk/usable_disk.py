@@ -16,7 +16,12 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUPS
 from quorepo.cluster.raft.recovery import check_headers
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.cluster.state.database import check_format, connect_untouched, finding_damage
+from quorepo.cluster.state.database import (
+    begin_reading,
+    check_format,
+    connect_untouched,
+    finding_damage,
+)
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
@@ -59,7 +64,7 @@ def _check_state(layout: GroupLayout, node: str, *, holds_level: bool) -> None:
     if path.stat().st_size <= 1:  # SQLite would take it for a new database
         return
     with finding_damage(), contextlib.closing(connect_untouched(path)) as state:
-        state.execute("BEGIN")
+        begin_reading(state)
         check_head(state)  # first, or a flipped bit could look like a newer format
         check_format(state, path, layout.group)
         check_rows(state, "cluster_level")

@@ -77,15 +77,12 @@ def make_consistent(state: sqlite3.Connection, suspect_tables: Collection[str]) 
     state.create_function("is_result", 1, _is_result)
     state.create_function("is_policy", 4, _is_policy)
 
-    fixes = [*_log_fixes(columns, suspect_tables), *_range_fixes(columns)]
+    fixes = [*_log_fixes(suspect_tables), *_range_fixes(columns)]
     if load_position(state).group != GROUP_DIRECTORY:
         fixes += _repository_fixes(columns, max(current_timeline(state), FIRST_TIMELINE))
-    if "users" in columns:
-        fixes += _access_fixes(columns)
-    if "tier" in columns:
-        if state.execute("SELECT 1 FROM stored WHERE NOT EXISTS (SELECT 1 FROM tier)").fetchone():
-            raise DamagedState("it has lost the id of the tier that holds its files")
-        fixes += _tier_fixes()
+    if state.execute("SELECT 1 FROM stored WHERE NOT EXISTS (SELECT 1 FROM tier)").fetchone():
+        raise DamagedState("it has lost the id of the tier that holds its files")
+    fixes += [*_access_fixes(), *_tier_fixes()]
 
     changes = [_run(state, *fix) for fix in fixes]
     return [change for change in changes if change.row_count]
@@ -99,13 +96,12 @@ def _run(state: sqlite3.Connection, what: str, statement: str) -> Change:
     return Change(what, cursor.rowcount, names=affected)
 
 
-def _log_fixes(tables: Collection[str], suspect_tables: Collection[str]) -> Iterator[Fix]:
+def _log_fixes(suspect_tables: Collection[str]) -> Iterator[Fix]:
     for table in ("configurations", "access_history", "path_changes"):
-        if table in tables:
-            yield (
-                f"rows of {table} removed, because they are of future log entries",
-                f"DELETE FROM {table} WHERE log_index > (SELECT applied_index FROM position)",
-            )
+        yield (
+            f"rows of {table} removed, because they are of future log entries",
+            f"DELETE FROM {table} WHERE log_index > (SELECT applied_index FROM position)",
+        )
 
     unknown = rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, "the request's result is lost")
     yield (
@@ -138,12 +134,11 @@ def _range_fixes(columns: dict[str, dict[str, str]]) -> Iterator[Fix]:
         f"UPDATE paths SET group_id = {GROUP_STORAGE} WHERE group_id NOT BETWEEN 0 AND {2**32 - 1}"
         " RETURNING path",
     )
-    if "timelines" in columns:
-        yield "timelines with a negative number removed", "DELETE FROM timelines WHERE number < 0"
+    yield "timelines with a negative number removed", "DELETE FROM timelines WHERE number < 0"
 
 
 def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iterator[Fix]:
-    yield _recreated_repositories(columns)
+    yield _recreated_repositories()
     yield "repositories with a malformed id removed", f"DELETE FROM repositories WHERE {_BAD_ID}"
     for table, types in columns.items():
         if "repository_id" in types:
@@ -153,11 +148,10 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
                 " RETURNING repository_id",
             )
     for table, column in (("packs", "digest"), ("removed_packs", "digest"), ("lfs_files", "oid")):
-        if table in columns:
-            yield (
-                f"rows of {table} with a malformed digest removed",
-                f"DELETE FROM {table} WHERE length({column}) != 32 RETURNING repository_id",
-            )
+        yield (
+            f"rows of {table} with a malformed digest removed",
+            f"DELETE FROM {table} WHERE length({column}) != 32 RETURNING repository_id",
+        )
 
     # The sweep would delete the files of a repository whose row has missed its undeletion.
     last = f"FROM transactions {_OWN} ORDER BY log_index DESC, counter DESC LIMIT 1"
@@ -172,7 +166,6 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
     newest = ", ".join(
         f"(SELECT coalesce(max({column}), 0) FROM {table} {_OWN})"
         for table, column in _COUNTERS.items()
-        if table in columns
     )
     yield (
         "repositories moved to the newest revision of their history",
@@ -191,22 +184,19 @@ def _repository_fixes(columns: dict[str, dict[str, str]], timeline: int) -> Iter
         "repositories moved to the current timeline",
         f"UPDATE repositories SET incarnation = {timeline} WHERE incarnation != {timeline}",
     )
-    if "incarnations" in columns:
-        yield (
-            "ends of timelines removed, because those have not ended",
-            f"DELETE FROM incarnations WHERE incarnation >= {timeline}",
-        )
-    if "lfs_totals" in columns:
-        yield _recounted_lfs_files()
+    yield (
+        "ends of timelines removed, because those have not ended",
+        f"DELETE FROM incarnations WHERE incarnation >= {timeline}",
+    )
+    yield _recounted_lfs_files()
 
 
-def _recreated_repositories(tables: Collection[str]) -> Fix:
+def _recreated_repositories() -> Fix:
     """Returns the fix for a lost row of `repositories`. It needs both history and content, because
     one wrong id in either must not invent a repository."""
 
     def ids_in(*names: str) -> str:
-        selects = (f"SELECT repository_id FROM {name}" for name in names if name in tables)
-        return " UNION ".join(selects)
+        return " UNION ".join(f"SELECT repository_id FROM {name}" for name in names)
 
     branch = (
         f"SELECT name FROM refs {_OWN} AND CAST(name AS TEXT) GLOB 'refs/heads/*' ORDER BY"
@@ -242,7 +232,7 @@ def _recounted_lfs_files() -> Fix:
     )
 
 
-def _access_fixes(tables: Collection[str]) -> Iterator[Fix]:
+def _access_fixes() -> Iterator[Fix]:
     # A new user of that name would otherwise inherit the tokens and rights.
     yield (
         "lost users recreated as disabled",
@@ -260,13 +250,12 @@ def _access_fixes(tables: Collection[str]) -> Iterator[Fix]:
         "DELETE FROM policies WHERE NOT is_policy(kind, scope, name, record)"
         " RETURNING kind || ' ' || name",
     )
-    if "access_unused" in tables:
-        yield (
-            "marks removed that turned all rules off",
-            "DELETE FROM access_unused WHERE EXISTS (SELECT 1 FROM users UNION ALL"
-            " SELECT 1 FROM grants UNION ALL SELECT 1 FROM issuers UNION ALL"
-            f" SELECT 1 FROM policies WHERE kind = '{RULE}')",
-        )
+    yield (
+        "marks removed that turned all rules off",
+        "DELETE FROM access_unused WHERE EXISTS (SELECT 1 FROM users UNION ALL"
+        " SELECT 1 FROM grants UNION ALL SELECT 1 FROM issuers UNION ALL"
+        f" SELECT 1 FROM policies WHERE kind = '{RULE}')",
+    )
 
 
 def _tier_fixes() -> Iterator[Fix]:

@@ -14,7 +14,6 @@ from quorepo.cluster.state.lookups.lost_and_found import (
     subjects_to_deny,
 )
 from quorepo.cluster.state.machine.apply import load_position
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 
 
 def add_spare_paths(
@@ -34,7 +33,7 @@ def add_spare_paths(
     # A repository whose path the journal frees is in the middle of its deletion.
     still_named = {key for (key,) in directory.execute("SELECT repository_id FROM paths")}
     nameless = sorted(key for key in groups if key not in named and key not in still_named)
-    denied = subjects_to_deny(directory) if has_format(directory, ACCESS_FORMAT) else []
+    denied = subjects_to_deny(directory)
     now_ms = load_position(directory).log_time_ms
 
     insert = "INSERT OR IGNORE INTO paths VALUES (?, ?, ?, ?)"

@@ -14,10 +14,10 @@ from typing import NamedTuple
 from quorepo.cluster.state.database import initialize
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.schema.formats import format_of
-from quorepo.cluster.state.machine.schema.migrations import migrate
+from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, later_tables, migrate
 from quorepo.cluster.state.machine.schema.row_checks import Key
 from quorepo.cluster.state.sums.checks import key_condition, read_rows, total_of_rows
-from quorepo.cluster.state.sums.head import Head, read_head
+from quorepo.cluster.state.sums.head import Head, read_head, schema_crc
 from quorepo.cluster.state.sums.tables import (
     STORED_SUM,
     Row,
@@ -106,6 +106,7 @@ class Salvage:
         initialize(self._target, group)
         self._target.execute("BEGIN")
         migrate(self._target, format_of(self._damaged))
+        self._require_right_format()
         self._require_same_tables()
 
         # The tier's triggers do nothing until it has its row.
@@ -139,14 +140,34 @@ class Salvage:
         return [] if is_older else [Loss(ANY_TABLE)]
 
     def _tables(self) -> list[SummedTable]:
-        return [table for table in tables_in(self._target) if table.name == table.owner]
+        """Returns the tables of the state's format. The others are empty, if the file has them."""
+        later = later_tables(format_of(self._target))
+        tables = tables_in(self._target)
+        return [one for one in tables if one.name == one.owner and one.name not in later]
+
+    def _require_right_format(self) -> None:
+        """Raises DamagedState if the format's number is wrong. It could lose whole tables although
+        their rows are intact, or let apply skip a migration."""
+        found, summed = format_of(self._damaged), self._summed_format()
+        has_later_rows = any(map(self._has_rows, later_tables(found)))
+        if summed != found and (summed is not None or has_later_rows):
+            raise DamagedState("its schema does not match its format")
+
+    def _summed_format(self) -> int | None:
+        """Returns the format with which the schema matches its checksum, if there is one."""
+        with contextlib.suppress(*UNREADABLE):
+            for number in range(1, NEWEST_FORMAT + 1):
+                if self.head and self.head.schema_crc == schema_crc(self._damaged, number):
+                    return number
+        return None
+
+    def _has_rows(self, table: str) -> bool:
+        with contextlib.suppress(*UNREADABLE):  # also if the file lacks the table
+            return bool(self._damaged.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())
+        return False
 
     def _require_same_tables(self) -> None:
-        """Raises DamagedState if the schema or the format's number is wrong, which would lose
-        whole tables although their rows are intact."""
-        own = {table.name for table in tables_in(self._damaged) if table.name == table.owner}
-        if own != {table.name for table in self._tables()}:
-            raise DamagedState("its schema lacks a table, or does not match its format")
+        """Raises DamagedState if the schema lacks a table or a column of the state's format."""
         for table in self._tables():
             columns = self._damaged.execute(f"PRAGMA table_info({table.name})")
             if {column[1] for column in columns} != set(table.types):

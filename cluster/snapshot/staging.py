@@ -30,7 +30,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.database import check_file, check_format, connect_reader
+from quorepo.cluster.state.database import begin_reading, check_file, check_format, connect_reader
 from quorepo.cluster.state.generations import Origin, install
 from quorepo.cluster.state.lookups.stored_files import outside_tier, stored_files
 from quorepo.cluster.state.machine.apply import load_position
@@ -172,6 +172,7 @@ class StagedSnapshot:
         connection = connect_reader(self.database, _BUSY_TIMEOUT_S)
         try:
             check_format(connection, self.database, self._layout.group)
+            begin_reading(connection)
             yield connection
         except FatalError as error:
             raise InvalidArgument(
@@ -234,7 +235,6 @@ class StagedSnapshot:
 
         failpoint("snapshot.switch.before_promote")
         with self._reading() as connection:
-            connection.execute("BEGIN")  # or each query would lock the file again
             place_packs(self._layout, repositories(connection))
 
     def discard(self) -> None:

@@ -27,6 +27,7 @@ from pathlib import Path
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
+from quorepo.cluster.state.machine.schema.migrations import missing_tables
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.connection import (
     StateConnection,
@@ -35,6 +36,7 @@ from quorepo.cluster.state.sums.connection import (
     quotes_damage,
     report_suspect,
 )
+from quorepo.cluster.state.sums.writer import summing_new_tables
 from quorepo.storage.disk.disk_space import is_caused_by_full_disk
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 
@@ -195,6 +197,41 @@ def connect_untouched(path: Path) -> StateConnection:
     )
 
 
+def add_missing_tables(connection: StateConnection) -> None:
+    """Gives a state the empty tables of later formats, and their sums, in one transaction."""
+    with connection:  # commits, or rolls back
+        connection.execute("BEGIN")
+        if statements := missing_tables(connection):
+            with summing_new_tables(connection):
+                for statement in statements:
+                    connection.execute(statement)
+
+
+def add_stand_ins(connection: StateConnection) -> None:
+    """Creates temporary tables in place of those that `add_missing_tables` would add to the file.
+
+    They would hide the real ones, so if the file has a writer, they must end with the transaction.
+    """
+    if connection.has_all_tables:
+        return
+
+    statements = missing_tables(connection)
+    connection.has_all_tables = not statements
+    (is_query_only,) = connection.execute("PRAGMA query_only").fetchone()
+    connection.execute("PRAGMA query_only=OFF")
+    for statement in statements:
+        connection.execute(statement.replace("CREATE TABLE", "CREATE TEMP TABLE", 1))
+    connection.execute(f"PRAGMA query_only={is_query_only}")
+
+
+def begin_reading(connection: StateConnection) -> None:
+    """Begins a transaction in which all tables can be read, also in a file that only an older
+    release has written. End it by a rollback, or close the connection.
+    """
+    connection.execute("BEGIN")
+    add_stand_ins(connection)
+
+
 @contextlib.contextmanager
 def finding_damage(state_dir: Path | None = None) -> Iterator[None]:
     """Turns SQLite's errors about a file's content into DamagedState.
@@ -265,6 +302,8 @@ def initialize(connection: sqlite3.Connection, group: int) -> None:
     )
     connection.execute(f"PRAGMA application_id={_APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version={_FORMAT_MIN}")
+    for statement in missing_tables(connection):
+        connection.execute(statement)
     connection.execute("COMMIT")
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import (
+    begin_reading,
     check_format,
     connect_reader,
     finding_damage,
@@ -62,7 +63,12 @@ from quorepo.cluster.state.rows import (
     repository_row,
 )
 from quorepo.cluster.state.sums.checks import check_applied, check_head
-from quorepo.cluster.state.sums.connection import damage_of, is_damage, report_suspect
+from quorepo.cluster.state.sums.connection import (
+    StateConnection,
+    damage_of,
+    is_damage,
+    report_suspect,
+)
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -88,7 +94,7 @@ class StateReader:
         self._changes = changes
         self._busy_timeout_s = busy_timeout_s
         self._lock = threading.Lock()
-        self._idle: list[tuple[int, sqlite3.Connection]] = []
+        self._idle: list[tuple[int, StateConnection]] = []
         self._closed = False
 
     def close(self) -> None:
@@ -431,15 +437,15 @@ class StateReader:
         refuse_wrong_disk(self._layout.data_dir)
         refuse_out_of_service(self._layout)
 
-        connection: sqlite3.Connection | None = None
+        connection: StateConnection | None = None
         try:
             generation, connection = self._take()
-            connection.execute("BEGIN")
+            begin_reading(connection)
             if self._changes is not None:
                 group = self._layout.group
                 check_applied(connection, self._changes.applied_index(group, generation))
             yield generation, connection
-            connection.execute("COMMIT")
+            connection.rollback()
         except BaseException as error:
             damage = _damage_behind(error, connection)
             if connection is not None:
@@ -453,7 +459,7 @@ class StateReader:
             raise
         self._give_back(generation, connection)
 
-    def _take(self) -> tuple[int, sqlite3.Connection]:
+    def _take(self) -> tuple[int, StateConnection]:
         generation = self._current()
         stale = []
         try:
@@ -468,7 +474,7 @@ class StateReader:
                 connection.close()
         return self._connect(generation)
 
-    def _connect(self, generation: int) -> tuple[int, sqlite3.Connection]:
+    def _connect(self, generation: int) -> tuple[int, StateConnection]:
         while True:
             path = state_path(self._layout, generation)
             try:
@@ -500,7 +506,7 @@ class StateReader:
             )
         return generation
 
-    def _give_back(self, generation: int, connection: sqlite3.Connection) -> None:
+    def _give_back(self, generation: int, connection: StateConnection) -> None:
         with self._lock:
             if not self._closed and len(self._idle) < _IDLE_CONNECTIONS_MAX:
                 self._idle.append((generation, connection))

@@ -33,6 +33,7 @@ from typing import NamedTuple, Protocol
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
+    add_missing_tables,
     check_format,
     connect_reader,
     connect_writer,
@@ -244,6 +245,7 @@ class StateStore:
             store.origin = read_origin(path)
             store.sync()
             remove_stale(layout, generation)
+            store._retry_if_disk_full(lambda: add_missing_tables(connection))
             _create_indexes(connection)
             store._open_sums()
         except BaseException:

@@ -36,7 +36,7 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged, TierFails
 from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.tier_store import TierStore
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.state.database import connect_reader
+from quorepo.cluster.state.database import begin_reading, connect_reader
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups.tier import stored_among, tier_of
 from quorepo.internal.v1 import archive_pb2, log_pb2
@@ -105,6 +105,7 @@ def write_base(
     """
     catalog = state.with_name("catalog.sqlite3")
     with contextlib.closing(connect_reader(state, _BUSY_TIMEOUT_S)) as connection:
+        begin_reading(connection)
         position = load_position(connection)
         base = archive_pb2.Base(
             index=position.applied_index, time_ms=position.log_time_ms, safeguards=safeguards

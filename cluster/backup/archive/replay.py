@@ -29,6 +29,7 @@ from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, t
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
+    add_missing_tables,
     check_format,
     connect_writer,
     create_schema,
@@ -267,6 +268,7 @@ def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> ar
             # and must still restore.
             if read_head(connection) is not None:
                 check_everything(connection)
+            add_missing_tables(connection)
     except DamagedState as damage:
         message = f"{log.base_name(stamp)} has a damaged state from a node: {damage.finding}"
         raise BaseOfDamagedNode(message) from damage

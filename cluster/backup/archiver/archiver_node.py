@@ -20,7 +20,12 @@ from quorepo.cluster.backup.archive.core_feed import BASES
 from quorepo.cluster.members.safeguards import strictest
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.cluster.repair.record import read_record
-from quorepo.cluster.state.database import connect_reader, copy_checked, finding_damage
+from quorepo.cluster.state.database import (
+    begin_reading,
+    connect_reader,
+    copy_checked,
+    finding_damage,
+)
 from quorepo.cluster.state.generations import current_generation, refuse_out_of_service, state_path
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import COMMAND_VERSION
@@ -146,6 +151,7 @@ class OwnNode:
             finding_damage(layout.state_dir),
             contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state,
         ):
+            begin_reading(state)
             return function(state)
 
     def replaced_index(self, group: int) -> int:
@@ -190,6 +196,7 @@ class OwnNode:
             query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
             size_bytes = state.execute(query).fetchone()[0]
             self._space.check_new(2 * size_bytes)  # a base also makes two catalogs
+            state.rollback()
             copy_checked(state, target)
 
         self.read(group, copy)

@@ -8,7 +8,6 @@ from sqlite3 import Connection
 from quorepo.cluster.state.lookups.creators import suspended_grants
 from quorepo.cluster.state.lookups.history import former_paths
 from quorepo.cluster.state.machine.lookups.access import GrantRow, paths_of
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.cluster.state.role_changes import Place
 
@@ -36,7 +35,7 @@ def last_path(directory: Connection, key: str, storage: Iterable[Connection]) ->
 def grants_in(directory: Connection, scopes: Sequence[str]) -> list[GrantRow]:
     """Returns the grants on these scopes. A deleted repository has those that ended with it."""
     rows: list[GrantRow] = []
-    for scope in scopes if has_format(directory, ACCESS_FORMAT) else ():
+    for scope in scopes:
         query = "SELECT * FROM grants WHERE scope = ?"
         if not (scope.endswith("/") or paths_of(directory, scope)):
             query = "SELECT * FROM ended_grants WHERE scope = ?"
@@ -56,8 +55,7 @@ def place_of(directory: Connection, scopes: Sequence[str], grants: Iterable[Gran
     """Returns the effective roles that these grants give on `scopes`, ignoring a suspended grant of
     the repository's creator.
     """
-    has_access = has_format(directory, ACCESS_FORMAT)
-    suspended = suspended_grants(directory, scopes) if has_access else []
+    suspended = suspended_grants(directory, scopes)
     return Place.of(scopes, (grant for grant in grants if grant not in suspended))
 
 
@@ -70,6 +68,4 @@ def rules_in(directory: Connection, scopes: Iterable[str]) -> set[tuple[str, str
         f"SELECT scope, trim(kind || ' ' || name), iif(kind = '{RULE}', record, x'') FROM policies"  # noqa: S608
         f" WHERE kind IN ('{RULE}', '{CALLBACK}') AND scope = ?"
     )
-    if not has_format(directory, ACCESS_FORMAT):
-        return set()
     return {row for scope in scopes for row in directory.execute(query, (scope,))}

@@ -31,8 +31,6 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.access import GrantRow
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
-from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     BINDING,
@@ -90,7 +88,6 @@ def reapply_revocations(
     moves: list[Move] = []
     rules: set[str] = set()
     for later, storage in ends:
-        migrate(later, RECOVERY_FORMAT)
         comparison = _Comparison(draft.directory, later, narrowing)
         moved = [*comparison.moves(storage), *comparison.undeletions(draft.storage.values())]
         moves += moved

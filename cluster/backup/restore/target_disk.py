@@ -22,8 +22,7 @@ from quorepo.cluster.members.formation import voter
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.database import connect_untouched
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
+from quorepo.cluster.state.database import begin_reading, connect_untouched
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, advice_to_empty
@@ -201,11 +200,8 @@ class TargetDisk:
 def _state_has_data(path: Path) -> bool:
     try:
         with contextlib.closing(connect_untouched(path)) as state:
-            tables = [
-                "repositories",
-                "paths",
-                *(["users"] if has_format(state, ACCESS_FORMAT) else []),
-            ]
+            begin_reading(state)
+            tables = ("repositories", "paths", "users")
             return any(state.execute(f"SELECT 1 FROM {one}").fetchone() for one in tables)  # noqa: S608
     except sqlite3.DatabaseError:
         return True  # a damaged state may hold anything

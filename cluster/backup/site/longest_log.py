@@ -25,7 +25,7 @@ from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths,
 from quorepo.cluster.backup.site.dropping import applied_in_archive
 from quorepo.cluster.packs.gate import inline_packs_of
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.state.database import connect_writer
+from quorepo.cluster.state.database import add_missing_tables, connect_writer
 from quorepo.cluster.state.failing_entry import FailingEntry, replay_entries
 from quorepo.cluster.state.machine.apply import Position, load_position
 from quorepo.cluster.state.machine.commands import decode_command
@@ -53,7 +53,9 @@ class ScratchState:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.state: sqlite3.Connection = connect_writer(path)
+        state = connect_writer(path)
+        add_missing_tables(state)
+        self.state: sqlite3.Connection = state
 
     @property
     def position(self) -> Position:

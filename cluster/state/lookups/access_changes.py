@@ -11,7 +11,6 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.lookups.by_key import applied_index_in
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_span
 
@@ -73,8 +72,6 @@ def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessCh
     applied = applied_index_in(directory)
     if not 0 < index <= applied:
         return applied, None
-    if not has_format(directory, ACCESS_FORMAT):
-        return applied, []
     rows = directory.execute(
         "SELECT action, subject, scope FROM access_history WHERE log_index > ?"
         " ORDER BY log_index LIMIT ?",

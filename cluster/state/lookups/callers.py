@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.lookups.access import GrantRow
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.policy_kinds import SIGN_OUT
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.internal.v1 import log_pb2
@@ -81,9 +80,7 @@ def stored_results(connection: Connection, request_ids: Collection[bytes]) -> li
     """Returns the results that a group stores under these request ids, the oldest first."""
     check_each(connection, "requests", request_ids)
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
-    # A storage group of format 4 has the access tables too, but they stay empty.
-    has_access = group == GROUP_DIRECTORY and has_format(connection, ACCESS_FORMAT)
-    history = "access_history" if has_access else "transactions"
+    history = "access_history" if group == GROUP_DIRECTORY else "transactions"
     rows = connection.execute(
         f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608
         f" USING (log_index, request_id) WHERE request_id IN ({','.join('?' * len(request_ids))})"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_STATE
 from quorepo.cluster.state.machine.schema.row_checks import check_holders, check_rows
 from quorepo.cluster.state.machine.schema.special_values import IS_EVICTED
@@ -72,7 +71,7 @@ def unshared_files(
     for digest in packs:
         check_holders(storage, "packs_by_digest", digest)
 
-    oids = unshared("lfs_files", "oid") if has_format(storage, LFS_FORMAT) else set()
+    oids = unshared("lfs_files", "oid")
     for oid in oids:
         check_holders(storage, "lfs_files_by_oid", oid)
         check_holders(storage, "removed_lfs_files_by_oid", oid)

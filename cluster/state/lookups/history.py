@@ -14,7 +14,6 @@ from quorepo.cluster.state.lookups.purges import is_purged, purged_among
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.machine.actor_labels import label_at
 from quorepo.cluster.state.machine.history_details import FORMER_PATH_PREFIX, former_path
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import HistoryTable, whole_entries
 from quorepo.cluster.state.machine.schema.row_checks import check_page, check_rows
 from quorepo.cluster.state.rows import TransactionRow
@@ -109,9 +108,8 @@ def repositories_ever_at(
     sources = [
         (directory, f"repository_id FROM paths WHERE {_IN_RANGE.format('path', '')}"),
         (storage, f"repository_id FROM repositories WHERE {_IN_RANGE.format('deleted_path', '')}"),
+        (directory, f"scope FROM access_history WHERE {_LEFT_RANGE}"),
     ]
-    if has_format(directory, ACCESS_FORMAT):
-        sources.append((directory, f"scope FROM access_history WHERE {_LEFT_RANGE}"))
     found = set[str]()
     for state, source in sources:
         rows = state.execute(f"SELECT {source} LIMIT ?3", (*paths, _REPOSITORIES_MAX)).fetchall()
@@ -215,8 +213,6 @@ def former_paths(connection: Connection, repository_id: str) -> list[tuple[int, 
 
     State format 2 records none.
     """
-    if not has_format(connection, ACCESS_FORMAT):
-        return []
     rows = connection.execute(
         "SELECT time_ms, detail FROM access_history WHERE scope = ?"
         " AND action IN ('rename', 'release') ORDER BY log_index",

@@ -8,7 +8,6 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 _REFS_PER_REVISION_MAX = 4
@@ -24,8 +23,6 @@ class Turn(NamedTuple):
 
 def turns_of(connection: sqlite3.Connection, repository_id: str, branch: bytes) -> list[Turn]:
     """Returns the queue of nodes that wait to land on a branch. The first node has the turn."""
-    if not has_format(connection, WORK_FORMAT):
-        return []
     check_rows(connection, "landing_turns", repository_id, branch)
     rows = connection.execute(
         "SELECT node, asked_index, turn_ms FROM landing_turns"
@@ -51,7 +48,7 @@ def landed_among(
         "SELECT pushed_oid, landed_oid FROM landed_commits"
         " WHERE repository_id = ? AND branch = ? AND pushed_oid = ?"
     )
-    for oid in oids if has_format(connection, WORK_FORMAT) else ():
+    for oid in oids:
         check_rows(connection, "landed_commits", *key, oid)
         found.update(connection.execute(query, (*key, oid)).fetchall())
     check_rows(connection, "refs", *key)

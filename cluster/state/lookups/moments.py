@@ -6,12 +6,6 @@ import itertools
 from sqlite3 import Connection, Cursor
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import (
-    PATH_FORMAT,
-    RECOVERY_FORMAT,
-    WORK_FORMAT,
-    has_format,
-)
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE, group_cut
 from quorepo.cluster.state.machine.schema.row_checks import check_history, check_rows
 
@@ -68,13 +62,11 @@ def former_branches(
     None: the change came before level 9, which began to record the branch.
     """
     check_history(connection, "transactions", repository_id, then, now)
-    branch = "NULL"
-    if has_format(connection, WORK_FORMAT):
-        check_history(connection, "former_heads", repository_id, then, now)
-        branch = "(SELECT head FROM former_heads WHERE repository_id = ?1 AND counter = t.counter)"
+    check_history(connection, "former_heads", repository_id, then, now)
     return connection.execute(
-        f"SELECT counter, {branch} FROM transactions AS t WHERE repository_id = ?1"  # noqa: S608
-        " AND counter > ?2 AND counter <= ?3 AND kind = 'head' ORDER BY counter",
+        "SELECT counter, head FROM transactions LEFT JOIN former_heads"
+        " USING (repository_id, counter) WHERE repository_id = ?"
+        " AND counter > ? AND counter <= ? AND kind = 'head' ORDER BY counter",
         (repository_id, then, now),
     ).fetchall()
 
@@ -94,18 +86,17 @@ def former_ref_targets(connection: Connection, repository_id: str, then: int, no
 def timeline_at(connection: Connection, time_ms: int) -> tuple[int, Timeline | None]:
     """Returns the number of the timeline current at a log time, and the next timeline, if any."""
     number = FIRST_TIMELINE
-    if has_format(connection, RECOVERY_FORMAT):
-        check_rows(connection, "timelines")
-        rows = connection.execute(
-            "SELECT number, coalesce((SELECT time_ms FROM transactions"
-            "  WHERE log_index < timelines.log_index ORDER BY log_index DESC LIMIT 1), ?), time_ms"
-            " FROM timelines ORDER BY number",
-            (group_cut(connection)[1],),
-        )
-        for timeline in map(Timeline._make, rows.fetchall()):
-            if time_ms < timeline.begun_ms:
-                return number, timeline
-            number = timeline.number
+    check_rows(connection, "timelines")
+    rows = connection.execute(
+        "SELECT number, coalesce((SELECT time_ms FROM transactions"
+        "  WHERE log_index < timelines.log_index ORDER BY log_index DESC LIMIT 1), ?), time_ms"
+        " FROM timelines ORDER BY number",
+        (group_cut(connection)[1],),
+    )
+    for timeline in map(Timeline._make, rows.fetchall()):
+        if time_ms < timeline.begun_ms:
+            return number, timeline
+        number = timeline.number
     return number, None
 
 
@@ -115,8 +106,6 @@ def path_taken_until(connection: Connection, repository_id: str, path: str, time
 
     Returns 0 if no other has left the path since then. Reads the directory's state.
     """
-    if not has_format(connection, PATH_FORMAT):
-        return 0
     own = connection.execute(
         "SELECT old_path FROM path_changes WHERE repository_id = ? AND time_ms > ?"
         " ORDER BY log_index LIMIT 1",

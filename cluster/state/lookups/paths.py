@@ -9,7 +9,6 @@ from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.actor_labels import label_at
-from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_indexed, check_rows
 
 
@@ -30,8 +29,6 @@ class PathChange(NamedTuple):
 
 def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
     """Returns (current path, id) of the repository that was renamed away from `path`, or None."""
-    if not has_format(connection, PATH_FORMAT):
-        return None
     check_rows(connection, "old_paths", path)
     query = "SELECT repository_id FROM old_paths WHERE path = ?"
     for (repository_id,) in connection.execute(query, (path,)).fetchall():
@@ -47,8 +44,6 @@ def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
 
 def has_old_paths(connection: Connection, repository_id: str, count: int) -> bool:
     """Returns whether at least `count` former paths lead to a repository."""
-    if not has_format(connection, PATH_FORMAT):
-        return False
     query = "SELECT 1 FROM old_paths WHERE repository_id = ? LIMIT 1 OFFSET ?"
     return bool(connection.execute(query, (repository_id, count - 1)).fetchall())
 
@@ -76,8 +71,6 @@ def first_change(connection: Connection, repository_id: str) -> PathChange | Non
 
 def counter_at_rename(connection: Connection, repository_id: str) -> int:
     """Returns the revision counter that a repository had at its last rename; 0 without one."""
-    if not has_format(connection, PATH_FORMAT):
-        return 0
     found = connection.execute(
         "SELECT tombstone - 1 FROM path_changes WHERE repository_id = ? AND new_path != ''"
         " ORDER BY log_index DESC LIMIT 1",
@@ -108,8 +101,6 @@ def release_after(connection: Connection, repository_id: str, counter: int) -> P
 
 def renames_cut(connection: Connection) -> int:
     """Returns the log index of the newest rename trimmed from the history; 0 if none was."""
-    if not has_format(connection, PATH_FORMAT):
-        return 0
     check_rows(connection, "renames_cut")
     return connection.execute("SELECT max(log_index) FROM renames_cut").fetchone()[0] or 0
 
@@ -120,8 +111,6 @@ def last_rename_before(connection: Connection, storage_index: int) -> int:
 
     Without one, returns that of the newest trimmed rename, or 0.
     """
-    if not has_format(connection, PATH_FORMAT):
-        return 0
     row = connection.execute(
         "SELECT log_index FROM path_changes WHERE new_path != '' AND after_index < ?"
         " ORDER BY log_index DESC LIMIT 1",
@@ -133,8 +122,6 @@ def last_rename_before(connection: Connection, storage_index: int) -> int:
 def _changes(
     connection: Connection, wanted: str, values: tuple[object, ...], limit: int
 ) -> list[PathChange]:
-    if not has_format(connection, PATH_FORMAT):
-        return []
     query = f"SELECT * FROM path_changes WHERE {wanted} ORDER BY log_index LIMIT ?"  # noqa: S608
     rows = [PathChange(*row) for row in connection.execute(query, (*values, limit))]
     check_each(connection, "path_changes", (row.log_index for row in rows))

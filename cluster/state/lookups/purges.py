@@ -11,22 +11,14 @@ from sqlite3 import Connection
 from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.machine.lookups.pack_table import has_pack
 from quorepo.cluster.state.machine.purging import unfinished_purges
-from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each, check_rows
 from quorepo.cluster.state.machine.schema.special_values import IS_ERASED
 from quorepo.storage.errors import DamagedState
-
-_WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
-    SELECT oid FROM lfs_files WHERE repository_id = ?1
-    UNION SELECT oid FROM removed_lfs_files WHERE repository_id = ?1
-)"""
 
 
 def is_purged(connection: Connection, repository_id: str) -> bool:
     """Returns whether a repository was removed permanently. Its purge may still be deleting rows,
     which readers must hide."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return False
     check_rows(connection, "purged", repository_id)
     query = "SELECT 1 FROM purged WHERE repository_id = ?"
     return connection.execute(query, (repository_id,)).fetchone() is not None
@@ -66,9 +58,8 @@ def sharing_repositories(
 
     A fork counts without a common pack, because a consolidation keeps the objects.
     """
-    with_files = _WITH_LFS_FILES if has_format(connection, LFS_FORMAT) else ""
     rows = connection.execute(
-        f"""WITH RECURSIVE forks (id) AS (
+        """WITH RECURSIVE forks (id) AS (
             SELECT ?1 UNION SELECT repository_id FROM repositories JOIN forks ON forked_from = id
         ), own AS (
             SELECT digest FROM packs WHERE repository_id = ?1
@@ -77,8 +68,12 @@ def sharing_repositories(
         SELECT repository_id, iif(deleted_ms IS NULL, NULL, coalesce(deleted_path, ''))
         FROM repositories WHERE repository_id != ?1 AND repository_id IN (
             SELECT id FROM forks UNION SELECT repository_id FROM packs WHERE digest IN own
-            UNION SELECT repository_id FROM removed_packs WHERE digest IN own {with_files}
-        ) ORDER BY repository_id""",  # noqa: S608
+            UNION SELECT repository_id FROM removed_packs WHERE digest IN own
+            UNION SELECT repository_id FROM lfs_files WHERE oid IN (
+                SELECT oid FROM lfs_files WHERE repository_id = ?1
+                UNION SELECT oid FROM removed_lfs_files WHERE repository_id = ?1
+            )
+        ) ORDER BY repository_id""",
         (repository_id,),
     ).fetchall()
     return [row for row in rows if not is_purged(connection, row[0])]
@@ -86,15 +81,11 @@ def sharing_repositories(
 
 def last_purge_index(connection: Connection) -> int:
     """Returns the log index of the newest purge; 0 without one."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return 0
     return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
 
 
 def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
     """Returns the log indexes of the purges after `log_index`, by repository id."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return {}
     query = "SELECT repository_id, log_index FROM purged WHERE log_index > ?"
     indexed = dict(connection.execute(query, (log_index,)))
     if purged_among(connection, list(indexed)) != indexed:
@@ -104,8 +95,6 @@ def purged_after(connection: Connection, log_index: int) -> dict[str, int]:
 
 def purged_among(connection: Connection, repository_ids: list[str]) -> dict[str, int]:
     """Returns the log indexes of these repositories' purges, by repository id."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return {}
     check_each(connection, "purged", repository_ids)
     query = "SELECT value, log_index FROM json_each(?) CROSS JOIN purged ON repository_id = value"
     return dict(connection.execute(query, (json.dumps(repository_ids),)))
@@ -133,8 +122,6 @@ def last_erasing_entry(connection: Connection) -> int:
 
 def retention_ended_at(connection: Connection, after_index: int = 0) -> int:
     """Returns the log index of the newest erasure (`EndRetention`) after `after_index`, or 0."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return 0
     query = "SELECT max(log_index) FROM access_history WHERE log_index > ? AND action = 'erase'"
     return connection.execute(query, (after_index,)).fetchone()[0] or 0
 

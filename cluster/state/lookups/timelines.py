@@ -8,18 +8,14 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 
 def timeline_starts(connection: Connection) -> dict[int, int]:
     """Returns the first log index of this timeline and of each of its ancestors, by number."""
-    starts = {FIRST_TIMELINE: 0}
-    if has_format(connection, RECOVERY_FORMAT):
-        check_rows(connection, "timelines")
-        starts.update(connection.execute("SELECT number, log_index FROM timelines"))
-    return starts
+    check_rows(connection, "timelines")
+    return {FIRST_TIMELINE: 0} | dict(connection.execute("SELECT number, log_index FROM timelines"))
 
 
 def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
@@ -33,8 +29,6 @@ def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
 
 def last_counters(connection: Connection, repository_id: str) -> dict[int, int]:
     """Returns a repository's last revision counter in each earlier timeline (incarnation)."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return {}
     check_rows(connection, "incarnations", repository_id)
     query = "SELECT incarnation, last_counter FROM incarnations WHERE repository_id = ?"
     return dict(connection.execute(query, (repository_id,)))

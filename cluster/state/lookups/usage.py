@@ -16,7 +16,7 @@ from typing import NamedTuple
 from quorepo.cluster.state.machine.apply import Position
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.cluster.state.machine.rewind_records import last_rewind
-from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, PATH_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.special_values import IS_OWN
 from quorepo.cluster.state.rows import PackRow
 from quorepo.internal.v1.log_pb2 import PackAddition
@@ -46,10 +46,9 @@ def summaries(storage: Connection, repository_ids: Collection[str]) -> dict[str,
 
     It reads no row of an LFS file.
     """
-    lfs = "(SELECT bytes FROM lfs_totals WHERE repository_id = value)"
-    query = f"""SELECT value,
+    query = """SELECT value,
         (SELECT coalesce(sum(pack_bytes), 0) FROM packs WHERE repository_id = value),
-        coalesce({lfs if has_format(storage, LFS_FORMAT) else "NULL"}, 0),
+        coalesce((SELECT bytes FROM lfs_totals WHERE repository_id = value), 0),
         (SELECT time_ms FROM transactions WHERE repository_id = value AND kind = 'update'
             ORDER BY counter DESC LIMIT 1)
         FROM json_each(?)"""
@@ -95,8 +94,6 @@ def lfs_files_of(
     storage: Connection, repository_ids: Collection[str], since_ms: int = 0
 ) -> dict[bytes, int]:
     """Returns the sizes of the repositories' LFS files that arrived at `since_ms` or later."""
-    if not has_format(storage, LFS_FORMAT):
-        return {}
     query = f"SELECT oid, size FROM lfs_files WHERE {_AMONG} AND arrived_ms >= ?"
     return dict(storage.execute(query, (json.dumps([*repository_ids]), since_ms)))
 
@@ -137,8 +134,6 @@ def lfs_totals_of(storage: Connection, keys: Collection[str]) -> dict[str, tuple
     """Returns (counter of LFS changes, number of LFS files) by repository id, for those of the
     repositories `keys` that have LFS files.
     """
-    if not has_format(storage, LFS_FORMAT):
-        return {}
     query = f"SELECT repository_id, counter, files FROM lfs_totals WHERE {_AMONG} AND files"
     return {row[0]: row[1:] for row in storage.execute(query, (json.dumps([*keys]),))}
 

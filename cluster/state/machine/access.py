@@ -22,7 +22,7 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
 from quorepo.cluster.state.machine.lookups.folder_moves import why_precondition_fails
 from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL, SIGN_OUT_LEVEL
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     BINDING,
@@ -62,9 +62,8 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     if kind is None:
         raise FatalError("log entry has a change of access of no known kind")
     migrate(context.connection, ACCESS_FORMAT)
-    if has_format(context.connection, RECOVERY_FORMAT):
-        check_rows(context.connection, "access_unused")
-        _write(context, "DELETE FROM access_unused")
+    check_rows(context.connection, "access_unused")
+    _write(context, "DELETE FROM access_unused")
     if command.HasField("only_if") and (
         why := why_precondition_fails(context.connection, command.only_if)
     ):
@@ -94,17 +93,16 @@ def _is_being_evicted(context: Context, repository_id: str) -> bool:
 
 def end_grants(context: Context, repository_id: str) -> None:
     """Removes the grants on a deleted repository. Its rules stay, in case it is undeleted."""
-    if has_format(context.connection, ACCESS_FORMAT):
-        check_indexed(context.connection, "grants_by_scope", repository_id)
-        check_indexed(context.connection, "ended_grants_by_scope", repository_id)
+    check_indexed(context.connection, "grants_by_scope", repository_id)
+    check_indexed(context.connection, "ended_grants_by_scope", repository_id)
 
-        for statement in (
-            # An undeletion that fails comes here too, and must not uncover the events.
-            "DELETE FROM ended_grants WHERE scope = ? AND role != 'none'",
-            "INSERT OR REPLACE INTO ended_grants SELECT * FROM grants WHERE scope = ?",
-            "DELETE FROM grants WHERE scope = ?",
-        ):
-            _write(context, statement, repository_id)
+    for statement in (
+        # An undeletion that fails comes here too, and must not uncover the events.
+        "DELETE FROM ended_grants WHERE scope = ? AND role != 'none'",
+        "INSERT OR REPLACE INTO ended_grants SELECT * FROM grants WHERE scope = ?",
+        "DELETE FROM grants WHERE scope = ?",
+    ):
+        _write(context, statement, repository_id)
 
 
 def note_rename(context: Context, command: log_pb2.RenamePath) -> None:

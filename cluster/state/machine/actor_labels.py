@@ -9,7 +9,7 @@ from __future__ import annotations
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.effects import Context
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import ACTOR_LABEL, ACTOR_TOKEN
 from quorepo.cluster.state.machine.schema.recovery import group_cut
@@ -29,7 +29,7 @@ def label_at(connection: Connection, log_index: int, actor: str) -> str:
 
     Only an `ISSUER:SUB` can have one.
     """
-    if ":" not in actor or not has_format(connection, RECOVERY_FORMAT):
+    if ":" not in actor:
         return ""
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND name = ?"
     row = connection.execute(query, (ACTOR_LABEL, f"{log_index:020}", actor)).fetchone()
@@ -50,8 +50,6 @@ def token_at(connection: Connection, log_index: int, request_id: bytes = b"") ->
 
     Only a shared entry needs `request_id`.
     """
-    if not has_format(connection, RECOVERY_FORMAT):
-        return ""
     query = "SELECT record FROM policies WHERE kind = ? AND scope = ? AND ? IN (name, '')"
     row = connection.execute(query, (ACTOR_TOKEN, f"{log_index:020}", request_id.hex())).fetchone()
     return "" if row is None else bytes(row[0]).hex()

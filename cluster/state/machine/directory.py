@@ -115,7 +115,7 @@ def _check_former(
     context: Context, command: log_pb2.ReservePath | log_pb2.RenamePath, path: str
 ) -> Applied | None:
     """Refuses a free path that a repository has left since the caller's rights were checked."""
-    if not (command.HasField("moved_id") and has_format(context.connection, PATH_FORMAT)):
+    if not command.HasField("moved_id"):
         return None
 
     check_rows(context.connection, "old_paths", path)

@@ -17,13 +17,7 @@ from quorepo.cluster.state.machine.actor_labels import trim_labels, trim_tokens
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.history_details import delete_rule_versions
-from quorepo.cluster.state.machine.schema.formats import (
-    LFS_FORMAT,
-    PATH_FORMAT,
-    RECOVERY_FORMAT,
-    WORK_FORMAT,
-    has_format,
-)
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.recovery import (
     group_cut,
@@ -65,8 +59,7 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
     connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
-    if has_format(connection, WORK_FORMAT):
-        connection.execute("DELETE FROM former_heads WHERE repository_id = ?", key)
+    connection.execute("DELETE FROM former_heads WHERE repository_id = ?", key)
     while lfs.drop_some(context, command.repository_id):
         pass
     locks.drop_locks(context, command.repository_id)
@@ -113,7 +106,7 @@ def end_retention(context: Context, command: log_pb2.EndRetention) -> Applied:
         return repositories.not_found(key)
     if not command.only_time:
         migrate(connection, RECOVERY_FORMAT)
-        for files in ("packs", "lfs_files") if has_format(connection, LFS_FORMAT) else ("packs",):
+        for files in ("packs", "lfs_files"):
             check_rows(connection, f"removed_{files}", key)
             connection.execute(
                 f"UPDATE removed_{files} SET removed_ms = ?"  # noqa: S608
@@ -163,8 +156,6 @@ def _trim_access(context: Context, before_ms: int, rows_max: int) -> int:
 
 def _trim_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes old history of path changes. Former paths stay, because clones use them for years."""
-    if not has_format(context.connection, PATH_FORMAT):
-        return 0
     rows = _delete_oldest(context, "path_changes", "new_path", before_ms, rows_max)
     for index, _, new_path in rows:
         if new_path:
@@ -205,7 +196,7 @@ def _trim_transactions(context: Context, before_ms: int, rows_max: int) -> int:
             "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",
         ):
             rows += execute(statement, (repository_id, counter)).rowcount
-        if kind == "head" and has_format(context.connection, WORK_FORMAT):
+        if kind == "head":
             statement = "DELETE FROM former_heads WHERE repository_id = ? AND counter = ?"
             execute(statement, (repository_id, counter))
         execute(

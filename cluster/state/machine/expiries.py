@@ -9,7 +9,7 @@ from __future__ import annotations
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.lookups.expiries import expiries_of
-from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
@@ -33,8 +33,7 @@ def write(context: Context, repository_id: str, expiry: log_pb2.End) -> int:
 
 def drop(context: Context, repository_id: str) -> None:
     """Removes a repository's expiry, if it has one."""
-    if has_format(context.connection, WORK_FORMAT):
-        context.connection.execute("DELETE FROM ends WHERE repository_id = ?", (repository_id,))
+    context.connection.execute("DELETE FROM ends WHERE repository_id = ?", (repository_id,))
 
 
 def problem_with_expiry(context: Context, repository_id: str, end_ms: int) -> log_pb2.Result | None:
@@ -55,18 +54,16 @@ def set_living(context: Context, repository_id: str, *, is_living: bool) -> None
 
     Otherwise an undeleted repository would be deleted again immediately.
     """
-    if has_format(context.connection, WORK_FORMAT):
-        check_rows(context.connection, "ends", repository_id)
-        execute = context.connection.execute
-        query = "DELETE FROM ends WHERE repository_id = ? AND end_ms <= ?"
-        execute(query, (repository_id, context.time_ms))
-        query = "UPDATE ends SET is_living = ? WHERE repository_id = ?"
-        execute(query, (int(is_living), repository_id))
+    check_rows(context.connection, "ends", repository_id)
+    execute = context.connection.execute
+    query = "DELETE FROM ends WHERE repository_id = ? AND end_ms <= ?"
+    execute(query, (repository_id, context.time_ms))
+    query = "UPDATE ends SET is_living = ? WHERE repository_id = ?"
+    execute(query, (int(is_living), repository_id))
 
 
 def drop_expired(context: Context) -> None:
     """Removes all expiries that have passed when a timeline starts, so that restored repositories
     are not deleted immediately.
     """
-    if has_format(context.connection, WORK_FORMAT):
-        context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))
+    context.connection.execute("DELETE FROM ends WHERE end_ms <= ?", (context.time_ms,))

@@ -12,16 +12,6 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
-from quorepo.cluster.state.machine.schema.formats import (
-    ACCESS_FORMAT,
-    LFS_FORMAT,
-    PATH_FORMAT,
-    RECOVERY_FORMAT,
-    TIER_FORMAT,
-    WORK_FORMAT,
-    has_format,
-)
-
 _QUERIES = (
     (
         "position",
@@ -95,8 +85,6 @@ _QUERIES = (
         "SELECT log_index, time_ms, configuration FROM configurations ORDER BY log_index",
     ),
     ("buried", "SELECT repository_id, tombstone FROM buried ORDER BY repository_id"),
-)
-_ACCESS_QUERIES = (
     ("users", "SELECT * FROM users ORDER BY name"),
     ("credentials", "SELECT * FROM credentials ORDER BY digest"),
     ("group_members", "SELECT * FROM group_members ORDER BY user, group_name"),
@@ -107,33 +95,23 @@ _ACCESS_QUERIES = (
     ("revocations", "SELECT * FROM revocations ORDER BY issuer, sub"),
     ("signing_key", "SELECT key FROM signing_key"),
     ("access_history", "SELECT * FROM access_history ORDER BY log_index"),
-)
-_RECOVERY_QUERIES = (
     ("timelines", "SELECT * FROM timelines ORDER BY number"),
     ("purged", "SELECT * FROM purged ORDER BY repository_id"),
     ("incarnations", "SELECT * FROM incarnations ORDER BY repository_id, incarnation"),
     ("history_cut", "SELECT * FROM history_cut"),
     ("cut_repositories", "SELECT * FROM cut_repositories ORDER BY repository_id"),
     ("access_unused", "SELECT * FROM access_unused"),
-)
-_PATH_QUERIES = (
     ("path_changes", "SELECT * FROM path_changes ORDER BY log_index"),
     ("renames_cut", "SELECT * FROM renames_cut"),
     ("old_paths", "SELECT * FROM old_paths ORDER BY path"),
-)
-_LFS_QUERIES = (
     ("lfs_files", "SELECT * FROM lfs_files ORDER BY repository_id, oid"),
     ("lfs_totals", "SELECT * FROM lfs_totals ORDER BY repository_id"),
     ("removed_lfs_files", "SELECT * FROM removed_lfs_files ORDER BY repository_id, oid"),
     ("lfs_locks", "SELECT * FROM lfs_locks ORDER BY repository_id, path"),
-)
-_WORK_QUERIES = (
     ("former_heads", "SELECT * FROM former_heads ORDER BY repository_id, counter"),
     ("landed_commits", "SELECT * FROM landed_commits ORDER BY repository_id, branch, pushed_oid"),
     ("landing_turns", "SELECT * FROM landing_turns ORDER BY repository_id, branch, node"),
     ("ends", "SELECT * FROM ends ORDER BY repository_id"),
-)  # fmt: skip
-_TIER_QUERIES = (
     ("tier", "SELECT * FROM tier"),
     ("stored", "SELECT * FROM stored ORDER BY name"),
     ("backlog", "SELECT * FROM backlog ORDER BY name"),
@@ -146,15 +124,7 @@ def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
 
     The caller opened a transaction, so that all tables show the same moment.
     """
-    for table, query in (
-        *_QUERIES,
-        *(_ACCESS_QUERIES if has_format(connection, ACCESS_FORMAT) else ()),
-        *(_RECOVERY_QUERIES if has_format(connection, RECOVERY_FORMAT) else ()),
-        *(_PATH_QUERIES if has_format(connection, PATH_FORMAT) else ()),
-        *(_LFS_QUERIES if has_format(connection, LFS_FORMAT) else ()),
-        *(_WORK_QUERIES if has_format(connection, WORK_FORMAT) else ()),
-        *(_TIER_QUERIES if has_format(connection, TIER_FORMAT) else ()),
-    ):
+    for table, query in _QUERIES:
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))
             yield line.encode("ascii") + b"\n"

@@ -9,7 +9,7 @@ nodes that compete for a branch. See cluster/state/DESIGN.md, "Landing". Pure, s
 from __future__ import annotations
 
 from quorepo.cluster.state.machine.effects import Context
-from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 
@@ -54,7 +54,6 @@ def record(context: Context, command: log_pb2.Transaction, *, is_applied: bool) 
 
 def drop(context: Context, repository_id: str) -> None:
     """Deletes the records of rebased pushes (landings) of a permanently deleted repository."""
-    if has_format(context.connection, WORK_FORMAT):
-        key = (repository_id,)
-        context.connection.execute("DELETE FROM landed_commits WHERE repository_id = ?", key)
-        context.connection.execute("DELETE FROM landing_turns WHERE repository_id = ?", key)
+    key = (repository_id,)
+    context.connection.execute("DELETE FROM landed_commits WHERE repository_id = ?", key)
+    context.connection.execute("DELETE FROM landing_turns WHERE repository_id = ?", key)

@@ -12,7 +12,7 @@ from quorepo.cluster.state.machine import repositories
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_files_page, lfs_totals
-from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.machine.schema.special_values import REMOVAL_OR_ERASURE_MS
@@ -120,8 +120,6 @@ def copy_files(context: Context, source_id: str, fork_id: str) -> None:
 
 def trim_removed_files(context: Context, before_ms: int, rows_max: int) -> int:
     """Deletes the records of removed LFS files whose retention has expired; returns how many."""
-    if not has_format(context.connection, LFS_FORMAT):
-        return 0
     return context.connection.execute(
         "DELETE FROM removed_lfs_files WHERE (repository_id, oid) IN ("  # noqa: S608
         " SELECT repository_id, oid FROM removed_lfs_files"

@@ -11,7 +11,7 @@ from quorepo.cluster.state.machine.actor_labels import record_label
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.lookups.locks import LockRow, find_lock
-from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import LFS_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.internal.v1 import log_pb2
 
@@ -61,12 +61,11 @@ def unlock(context: Context, command: log_pb2.UnlockLfsPath) -> Applied:
 def drop_locks(context: Context, repository_id: str) -> None:
     """Removes the locks of a repository that is permanently gone, and their history: both have the
     names of its files."""
-    if has_format(context.connection, LFS_FORMAT):
-        key = (repository_id,)
-        context.connection.execute("DELETE FROM lfs_locks WHERE repository_id = ?", key)
-        context.connection.execute(
-            "DELETE FROM access_history WHERE scope = ? AND action != 'erase'", key
-        )
+    key = (repository_id,)
+    context.connection.execute("DELETE FROM lfs_locks WHERE repository_id = ?", key)
+    context.connection.execute(
+        "DELETE FROM access_history WHERE scope = ? AND action != 'erase'", key
+    )
 
 
 def _record(

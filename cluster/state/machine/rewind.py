@@ -17,7 +17,7 @@ from quorepo.cluster.state.machine.commands import (
 )
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.rewind_records import CLOCKS_AGREE_MS, history, last_rewind
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, WORK_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND, VALID_SINCE
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
@@ -132,12 +132,9 @@ def _move_deadlines(context: Context, command: log_pb2.RewindTime) -> None:
         "INSERT OR REPLACE INTO revocations SELECT issuer || ' ' || revoked_ms, sub, revoked_ms"
         " FROM revocations WHERE revoked_ms > :to AND NOT instr(issuer, ' ')",
         "UPDATE revocations SET revoked_ms = :to WHERE revoked_ms > :to AND NOT instr(issuer, ' ')",
+        "UPDATE ends SET end_ms = end_ms - created_ms + :to FROM repositories AS r"
+        " WHERE r.repository_id = ends.repository_id AND created_ms > :to",
     ]
-    if has_format(context.connection, WORK_FORMAT):
-        statements.append(
-            "UPDATE ends SET end_ms = end_ms - created_ms + :to FROM repositories AS r"
-            " WHERE r.repository_id = ends.repository_id AND created_ms > :to"
-        )
     values = {"to": command.to_ms, "from": context.time_ms, "intact": json.dumps([*command.intact])}
     for statement in statements:
         context.connection.execute(statement, values)
@@ -153,8 +150,8 @@ def _move_past(context: Context, to_ms: int) -> None:
         "UPDATE policies SET record = ? WHERE kind = ? AND CAST(record AS INT) > ?",
         (b"%d" % to_ms, VALID_SINCE, to_ms),
     )
-    for (table,) in execute("SELECT name FROM sqlite_schema ORDER BY name").fetchall():
-        for column in _PAST.get(table, ()):
+    for table, columns in _PAST.items():
+        for column in columns:
             execute(
                 f"UPDATE {table} SET {column} = iif({column} < 0, -?1, ?1)"  # noqa: S608
                 f" WHERE {column} NOT BETWEEN -?1 AND ?1",

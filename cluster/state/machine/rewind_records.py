@@ -4,12 +4,6 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine.schema.formats import (
-    ACCESS_FORMAT,
-    PATH_FORMAT,
-    RECOVERY_FORMAT,
-    has_format,
-)
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.internal.v1 import log_pb2
@@ -19,8 +13,6 @@ CLOCKS_AGREE_MS = 60_000
 
 def rewinds(connection: Connection) -> list[log_pb2.Rewind]:
     """Returns the group's rewinds, oldest first."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return []
     check_rows(connection, "policies", REWIND)
     query = "SELECT record FROM policies WHERE kind = ? ORDER BY scope, name"
     return [log_pb2.Rewind.FromString(record) for (record,) in connection.execute(query, (REWIND,))]
@@ -32,7 +24,7 @@ def last_rewind(connection: Connection) -> log_pb2.Rewind:
     Every batch asks, so the usual absence is not checked: a damaged rule would stop all writes.
     """
     query = "SELECT 1 FROM policies WHERE kind = ? LIMIT 1"
-    if has_format(connection, RECOVERY_FORMAT) and connection.execute(query, (REWIND,)).fetchall():
+    if connection.execute(query, (REWIND,)).fetchall():
         return rewinds(connection)[-1]
     return log_pb2.Rewind()
 
@@ -40,11 +32,11 @@ def last_rewind(connection: Connection) -> log_pb2.Rewind:
 def history(connection: Connection) -> str:
     """Returns SQL that selects the rows after log index `:after` from all history tables."""
     (group,) = connection.execute("SELECT group_id FROM position").fetchone()
-    scopes = {"transactions": "repository_id"}  # of the stored answers
-    if has_format(connection, ACCESS_FORMAT):
-        scopes["access_history"] = "scope" if group else "''"
-    if has_format(connection, PATH_FORMAT):
-        scopes["path_changes"] = "''"
+    scopes = {  # of the stored answers
+        "transactions": "repository_id",
+        "access_history": "scope" if group else "''",
+        "path_changes": "''",
+    }
     return " UNION ALL ".join(
         f"SELECT log_index, time_ms, request_id, {scope} AS scope FROM {table}"  # noqa: S608
         " WHERE log_index > :after"

@@ -10,12 +10,6 @@ import json
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.effects import Applied, Context
-from quorepo.cluster.state.machine.schema.formats import (
-    LFS_FORMAT,
-    RECOVERY_FORMAT,
-    WORK_FORMAT,
-    has_format,
-)
 from quorepo.cluster.state.machine.schema.recovery import group_cut, retention_horizon_ms
 from quorepo.cluster.state.machine.schema.row_checks import Key, check_rows, check_span
 from quorepo.cluster.state.machine.schema.special_values import RETENTION_END_MS
@@ -24,24 +18,20 @@ from quorepo.internal.v1 import log_pb2
 # ruff: noqa: S608 - only constants are put into the queries
 
 _ROWS_MAX = 2000  # for one entry
-_TABLES = (  # each with the format that added it, and its key within a repository
-    (0, "packs", "digest"),
-    (0, "refs", "name"),
-    (0, "removed_packs", "digest, removed_counter"),
-    (LFS_FORMAT, "lfs_files", "oid"),
-    (LFS_FORMAT, "lfs_totals", "repository_id"),
-    (LFS_FORMAT, "removed_lfs_files", "oid"),
-    (LFS_FORMAT, "lfs_locks", "path"),
-    (WORK_FORMAT, "landed_commits", "branch, pushed_oid"),
-    (WORK_FORMAT, "landing_turns", "branch, node"),
-    (WORK_FORMAT, "ends", "repository_id"),
+_TABLES = (  # each with its key within a repository
+    ("packs", "digest"),
+    ("refs", "name"),
+    ("removed_packs", "digest, removed_counter"),
+    ("lfs_files", "oid"),
+    ("lfs_totals", "repository_id"),
+    ("removed_lfs_files", "oid"),
+    ("lfs_locks", "path"),
+    ("landed_commits", "branch, pushed_oid"),
+    ("landing_turns", "branch, node"),
+    ("ends", "repository_id"),
 )
 _AMONG = "FROM json_each(?) CROSS JOIN repositories AS r ON repository_id = value"
 _EXPIRED = f"deleted_ms <= ? AND {RETENTION_END_MS} <= ?"
-
-
-def _tables(connection: Connection) -> list[tuple[str, str]]:
-    return [(table, key) for since, table, key in _TABLES if has_format(connection, since)]
 
 
 def tombstones_after(connection: Connection, after: str, limit: int) -> list[str]:
@@ -69,7 +59,7 @@ def tombstones_with_rows(
     """
     has_rows = " OR ".join(
         f"EXISTS (SELECT 1 FROM {table} WHERE repository_id = r.repository_id)"
-        for table, _ in _tables(connection)
+        for table, _ in _TABLES
     )
     return connection.execute(
         f"SELECT repository_id, {_EXPIRED} {_AMONG} WHERE deleted_ms <= ?1 AND ({has_rows})",
@@ -81,7 +71,7 @@ def last_change_ms(connection: Connection) -> int:
     """Returns the log time of the last entry that may have started the retention period of deleted
     data, or 0.
     """
-    tables = ["transactions", *(["timelines"] if has_format(connection, RECOVERY_FORMAT) else [])]
+    tables = ("transactions", "timelines")
     queries = (f"SELECT time_ms FROM {table} ORDER BY log_index DESC LIMIT 1" for table in tables)
     times: list[int] = [time_ms for query in queries for (time_ms,) in connection.execute(query)]
     return max([group_cut(connection)[1], *times])
@@ -91,7 +81,7 @@ def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
     """Deletes a bounded number of the remaining rows of the deleted repositories named in
     `command`, if their retention period is over.
     """
-    execute, tables, rows = context.connection.execute, _tables(context.connection), 0
+    execute, rows = context.connection.execute, 0
     horizon_ms = retention_horizon_ms(context.connection, context.time_ms, max(command.kept_ms, 0))
     for repository_id in command.repository_ids[:_ROWS_MAX]:
         check_rows(context.connection, "repositories", repository_id)
@@ -99,7 +89,7 @@ def empty(context: Context, command: log_pb2.EmptyTombstones) -> Applied:
         retire = f"UPDATE repositories SET purge_ms = NULL WHERE {_EXPIRED} AND repository_id = ?"
         if not execute(retire, (horizon_ms, context.time_ms, repository_id)).rowcount:
             continue
-        for table, key in tables:
+        for table, key in _TABLES:
             rows += delete_first(context.connection, table, key, repository_id, _ROWS_MAX - rows)
         if rows == _ROWS_MAX:
             break

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import LARGE_ENTRY
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
@@ -19,8 +19,6 @@ def last_large_entry(connection: Connection) -> int:
     """Returns the index of the last large log entry that was accepted, which the proposer of the
     next one must have seen; 0 if there is none.
     """
-    if not has_format(connection, RECOVERY_FORMAT):
-        return 0
     check_rows(connection, "policies", LARGE_ENTRY)
     query = "SELECT max(0, CAST(record AS INT)) FROM policies WHERE kind = ? AND scope = '/'"
     row = connection.execute(query, (LARGE_ENTRY,)).fetchone()

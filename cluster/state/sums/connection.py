@@ -90,6 +90,7 @@ class StateConnection(CheckingConnection):
         self.state_dir: Path | None = None  # where damage is reported; None for a copy
         self.writer: Writer | None = None
         self.is_checking = True
+        self.has_all_tables = False  # True once it is known that the file needs no stand-ins
         self._trusted: dict[str, list[VerifiedSpan]] = {}  # by table, sorted
         self._trusted_spans: set[tuple[str, Key, Key]] = set()  # a shortcut for repeated lookups
         self._trusted_until = 0.0
@@ -167,6 +168,6 @@ class StateConnection(CheckingConnection):
         if self.execute("SELECT 1 FROM local_sums WHERE name = ?", (table,)).fetchone():
             return True
 
-        # The format may lack the table, or the running batch may have just created it.
+        # The file may lack the table or index, or the running batch may have just created it.
         exists = self.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (table,)).fetchone()
         return bool(exists) and head.schema_crc == schema_crc(self)

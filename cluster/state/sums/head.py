@@ -7,6 +7,7 @@ import sqlite3
 import zlib
 from typing import NamedTuple
 
+from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.sums.tables import HASH_MODULUS, SUMS_VERSION
 from quorepo.storage.errors import DamagedState
 
@@ -88,9 +89,11 @@ def drop_sums(connection: sqlite3.Connection) -> None:
     connection.execute("DROP TABLE IF EXISTS local_sums")
 
 
-def schema_crc(connection: sqlite3.Connection) -> int:
-    """Returns a checksum of the state's format and schema, without the local indexes."""
-    crc: int = connection.execute("PRAGMA user_version").fetchone()[0]
+def schema_crc(connection: sqlite3.Connection, state_format: int | None = None) -> int:
+    """Returns a checksum of the state's schema, without the local indexes, and of its format or
+    else `state_format`.
+    """
+    crc = state_format or format_of(connection)
     crc ^= connection.execute("PRAGMA application_id").fetchone()[0]
     for (statement,) in connection.execute(
         "SELECT CAST(quote(sql) AS BLOB) FROM sqlite_schema"

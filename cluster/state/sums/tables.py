@@ -21,7 +21,7 @@ import msgspec
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.formats import format_of
-from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
+from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate, missing_tables
 from quorepo.cluster.state.machine.schema.row_checks import CHECKED_INDEXES, Key
 from quorepo.storage.packs.fast_zlib import zlib
 
@@ -165,7 +165,7 @@ def table_in(connection: sqlite3.Connection, name: str) -> SummedTable:
 
 
 def tables_in(connection: sqlite3.Connection) -> list[SummedTable]:
-    """Returns the checksummed tables of a state's schema version."""
+    """Returns the checksummed tables and indexes that a state's file has."""
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema")}
     return [one for name, one in summed_tables(format_of(connection)).items() if name in names]
 
@@ -176,6 +176,8 @@ def _tables_of(state_format: int) -> dict[str, SummedTable]:
     with contextlib.closing(sqlite3.connect(":memory:")) as model:
         model.executescript(f"BEGIN; {script}")
         migrate(model, state_format)
+        for statement in missing_tables(model):
+            model.execute(statement)
         objects = model.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY name")
         tables = {
             name: _describe(model, name, owner)
@@ -185,7 +187,7 @@ def _tables_of(state_format: int) -> dict[str, SummedTable]:
     if state_format == NEWEST_FORMAT:
         return tables
 
-    # A lookup may name a table that the format lacks.
+    # A lookup may name an index that the format lacks.
     return summed_tables() | tables
 
 

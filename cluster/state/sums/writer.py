@@ -241,6 +241,24 @@ class SumsWriter:
         self.reload()
 
 
+@contextlib.contextmanager
+def summing_new_tables(connection: StateConnection) -> Iterator[None]:
+    """Extends the sums, if the state has any, to the empty tables that the `with` block creates.
+
+    The total stays the same. A schema that failed its checksum before still fails it.
+    """
+    head, former = read_head(connection), tables_in(connection)
+    was_sound = head is not None and head.schema_crc == schema_crc(connection)
+    yield
+    if not was_sound:
+        return
+
+    for table in tables_in(connection):
+        if table not in former:
+            TableRanges(connection, table).build()
+    connection.execute("UPDATE local_sums_head SET schema_crc = ?", (schema_crc(connection),))
+
+
 def _triggers(table: SummedTable) -> Iterator[str]:
     """Yields the statements that create a table's triggers."""
 

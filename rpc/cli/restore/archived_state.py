@@ -21,7 +21,6 @@ from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.effects import object_format_of
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.policy_kinds import CREATOR
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.objectformat import ObjectFormat
@@ -84,8 +83,6 @@ def describe_access(directory: Connection, scope: str) -> list[str]:
     """Returns a description of each grant, rule and callback that the directory group's database
     has on `scope`, a folder or a repository id.
     """
-    if not has_format(directory, ACCESS_FORMAT):
-        return []
     query = (
         "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
         " AND role != 'none'"  # `Restrictions` has those

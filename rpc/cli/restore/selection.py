@@ -28,7 +28,6 @@ from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.machine.repositories import load
 from quorepo.cluster.state.machine.repository_row import Repository
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository, ArchivedState
@@ -167,8 +166,6 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
 
 def _timeline_of(group: RebuiltState, index: int) -> int:
     """The timeline whose log has the entry; a state also has the history of earlier timelines."""
-    if not has_format(group.state, RECOVERY_FORMAT):
-        return FIRST_TIMELINE
     query = "SELECT max(number) FROM timelines WHERE log_index < ?"
     return group.state.execute(query, (index,)).fetchone()[0] or FIRST_TIMELINE
 

@@ -27,7 +27,6 @@ from quorepo.cluster.state.lookups.purges import is_purged
 from quorepo.cluster.state.machine.actor_labels import label_at, token_at
 from quorepo.cluster.state.machine.history_details import former_path
 from quorepo.cluster.state.machine.lookups.access import paths_of
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, RECOVERY_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.recovery import HistoryTable
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
@@ -124,8 +123,6 @@ def _transactions(
 
 
 def _purges(storage: Connection, source: str, query: Query, ids: set[str] | None) -> Iterator[Step]:
-    if not has_format(storage, RECOVERY_FORMAT):
-        return
     selection = None if ids is None else select_purges(storage, ids)
     for key, row in _keyed(storage, "purged", source, query.after, selection):
         tombstone = repository_in(storage, row["repository_id"])
@@ -143,14 +140,13 @@ def _purges(storage: Connection, source: str, query: Query, ids: set[str] | None
 
 def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
     """Yields the entries of a storage group's access history: LFS locks and erasures."""
-    if has_format(storage, ACCESS_FORMAT):
-        for key, row in _keyed(
-            storage, "access_history", source, query.after, _access_of(storage, query)
-        ):
-            entry = _access_entry(storage, row)
-            is_wanted = query.wants(entry, row["scope"])
-            is_gone = row["action"] != "erase" and is_purged(storage, row["scope"])
-            yield key, entry if is_wanted and not is_gone else None
+    for key, row in _keyed(
+        storage, "access_history", source, query.after, _access_of(storage, query)
+    ):
+        entry = _access_entry(storage, row)
+        is_wanted = query.wants(entry, row["scope"])
+        is_gone = row["action"] != "erase" and is_purged(storage, row["scope"])
+        yield key, entry if is_wanted and not is_gone else None
 
 
 def _access_entry(state: Connection, row: Row) -> Entry:
@@ -171,8 +167,6 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
     def key_of(time_ms: int, index: int, part: int) -> Key:
         return Key(time_ms, "0", 2 * index + part)
 
-    if not has_format(directory, ACCESS_FORMAT):
-        return
     for (row,) in history_from(
         directory,
         "access_history",

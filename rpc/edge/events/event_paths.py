@@ -16,7 +16,6 @@ from quorepo.cluster.state.lookups import callers
 from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.lookups.paths import PathChange, first_change, release_after
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow, TransactionRow
 from quorepo.rpc.edge.access.grants import subjects_of
@@ -64,9 +63,7 @@ def current_location(
     tombstone = row if row is not None and row.deleted else None
     resource = Resource(path or (tombstone and tombstone.deleted_path) or "", key)
     shown_from, is_filled_here = 0.0, False
-    if has_format(directory, PATH_FORMAT) and is_temporary(
-        first.old_path if first else resource.path
-    ):
+    if is_temporary(first.old_path if first else resource.path):
         if first and first.new_path:
             shown_from, is_filled_here = first.tombstone, change == first
         elif tombstone or is_temporary(path):
@@ -87,13 +84,12 @@ def topics_of(
     paths = set[str]()
     for key in keys:
         paths.update(access.paths_of(directory, key))
-        if has_format(directory, PATH_FORMAT):
-            query = "SELECT old_path, new_path FROM path_changes WHERE repository_id = ?"
-            paths.update(*directory.execute(query, (key,)))
+        query = "SELECT old_path, new_path FROM path_changes WHERE repository_id = ?"
+        paths.update(*directory.execute(query, (key,)))
         if (row := repository_in(storage, key)) and row.deleted_path:
             paths.add(row.deleted_path)
     topics = keys.union(["/"], paths, *(Resource(path).scopes for path in paths if path))
-    if with_readers and has_format(directory, ACCESS_FORMAT):
+    if with_readers:
         readers = directory.execute(
             "SELECT subject FROM json_each(?1) CROSS JOIN grants ON scope = value UNION"
             " SELECT subject FROM json_each(?1) CROSS JOIN ended_grants ON scope = value",

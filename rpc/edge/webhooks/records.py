@@ -8,7 +8,6 @@ from collections.abc import Container
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.lookups.access import scopes_below
-from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.local_indexes import NOTABLE_WEBHOOKS
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     WEBHOOK,
@@ -128,8 +127,6 @@ def notable_states(connection: Connection) -> list[tuple[str, str, WebhookState]
 
 def waiting_since(connection: Connection) -> list[int]:
     """Returns the time of the oldest undelivered event of each webhook that has one."""
-    if not has_format(connection, ACCESS_FORMAT):
-        return []
 
     # These hold back a cut of the history, so they are not taken from an index.
     check_rows(connection, "policies", WEBHOOK_STATE)

@@ -7,7 +7,6 @@ import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_each
 
 _ROWS = "SELECT end_ms, repository_id, actor, admin_of FROM ends"
@@ -28,8 +27,6 @@ def expiries_of(
     """Returns the expiry of each of these repositories that has one, by id: of the live ones, or of
     the deleted ones if `is_living` is false.
     """
-    if not has_format(connection, WORK_FORMAT):
-        return {}
     check_each(connection, "ends", repository_ids)
     query = f"{_ROWS} WHERE repository_id IN (SELECT value FROM json_each(?)) AND is_living = ?"  # noqa: S608
     rows = map(ExpiryRow._make, connection.execute(query, (json.dumps(repository_ids), is_living)))
@@ -40,8 +37,6 @@ def expiries_until(
     connection: sqlite3.Connection, until_ms: int, after: tuple[int, str], limit: int
 ) -> list[ExpiryRow]:
     """Returns live repositories' expiries up to a time, in order. `after` is the last key seen."""
-    if not has_format(connection, WORK_FORMAT):
-        return []
     query = (
         f"{_ROWS} WHERE is_living AND (end_ms, repository_id) > (?, ?) AND end_ms <= ?"
         " ORDER BY end_ms, repository_id LIMIT ?"

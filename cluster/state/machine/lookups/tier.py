@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import (
     check_each,
     check_holders,
@@ -46,8 +45,6 @@ class BacklogFile(NamedTuple):
 
 def tier_of(connection: Connection) -> Tier | None:
     """Returns the tier's record, or None until the tier is enabled. Reads one row."""
-    if not has_format(connection, TIER_FORMAT):
-        return None
     check_rows(connection, "tier")
     row = connection.execute("SELECT * FROM tier").fetchone()
     return None if row is None else Tier(row[1], *map(int, row[2:]))
@@ -55,8 +52,6 @@ def tier_of(connection: Connection) -> Tier | None:
 
 def stored_among(connection: Connection, names: Iterable[bytes]) -> list[log_pb2.PackAddition]:
     """Returns which of these packs and LFS files are stored in the tier."""
-    if not has_format(connection, TIER_FORMAT):
-        return []
     names = list(names)
     check_each(connection, "stored", names)
 
@@ -68,8 +63,6 @@ def stored_after(
     connection: Connection, after: bytes = b"", limit: int = _PAGE_FILES
 ) -> list[log_pb2.PackAddition]:
     """Returns the next page of files stored in the tier, by name. Empty at the end."""
-    if not has_format(connection, TIER_FORMAT):
-        return []
     check_page(connection, "stored", "name", (after,), limit)
     query = f"SELECT {_FILE} FROM stored WHERE name > ? ORDER BY name LIMIT ?"  # noqa: S608
     return [_file(*row) for row in connection.execute(query, (after, limit))]
@@ -82,8 +75,6 @@ def backlog_after(
 
     Empty at the end.
     """
-    if not has_format(connection, TIER_FORMAT):
-        return []
     rows = connection.execute(
         f"SELECT {_FILE}, arrived_ms, is_new FROM backlog"  # noqa: S608
         " WHERE (arrived_ms, name) > (?, ?) ORDER BY arrived_ms, name LIMIT ?",
@@ -97,24 +88,21 @@ def backlog_after(
 
 def backlog_of(connection: Connection, repository_id: str) -> Iterator[log_pb2.PackAddition]:
     """Yields the repository's files that await upload to the tier."""
-    if has_format(connection, TIER_FORMAT):
-        for table, name in (("packs", "digest"), ("lfs_files", LFS_NAME.format(""))):
-            check_rows(connection, table, repository_id)
-            own = f"SELECT {name} FROM {table} WHERE repository_id = ?"  # noqa: S608
-            for row in connection.execute(own, (repository_id,)).fetchall():
-                check_rows(connection, "backlog", *row)
+    for table, name in (("packs", "digest"), ("lfs_files", LFS_NAME.format(""))):
+        check_rows(connection, table, repository_id)
+        own = f"SELECT {name} FROM {table} WHERE repository_id = ?"  # noqa: S608
+        for row in connection.execute(own, (repository_id,)).fetchall():
+            check_rows(connection, "backlog", *row)
 
-            rows = connection.execute(
-                f"SELECT {_FILE} FROM backlog WHERE name IN ({own})",  # noqa: S608
-                (repository_id,),
-            )
-            yield from (_file(*row) for row in rows)
+        rows = connection.execute(
+            f"SELECT {_FILE} FROM backlog WHERE name IN ({own})",  # noqa: S608
+            (repository_id,),
+        )
+        yield from (_file(*row) for row in rows)
 
 
 def stored_names(connection: Connection) -> list[bytes]:
     """Returns the names of all files in the tier in one list, for a command on a stopped node."""
-    if not has_format(connection, TIER_FORMAT):
-        return []
     check_rows(connection, "stored")
     return [name for (name,) in connection.execute("SELECT name FROM stored ORDER BY name")]
 

@@ -2,7 +2,8 @@
 
 Pure, see apply.py.
 
-A format has the tables of all earlier formats; migrations.py adds them.
+The number says which tables the log has begun to use. An open state has the others too, empty
+(migrations.py), so a query needs no check of the number.
 """
 
 from __future__ import annotations

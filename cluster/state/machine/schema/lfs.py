@@ -1,6 +1,6 @@
 """The tables for Git LFS: state format 6. Pure, see apply.py.
 
-A storage group's first entry for LFS adds them, so every replica migrates at the same index.
+A storage group's first entry for LFS migrates to it, so every replica does so at the same index.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The directory's tables for renames: state format 5. Pure, see apply.py.
 
-The entry that raises the cluster to level 7 adds them, so every replica records from the same index
-on. In a storage group of a later format they stay empty.
+The entry that raises the cluster to level 7 migrates to it, so every replica records from the same
+index on. In a storage group they stay empty.
 """
 
 from __future__ import annotations

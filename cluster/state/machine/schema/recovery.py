@@ -1,6 +1,6 @@
 """The tables for timelines, purges and trimming the history: state format 4. Pure, see apply.py.
 
-A group's first command of level 6 adds them, so every replica migrates at the same index.
+A group's first command of level 6 migrates to it, so every replica does so at the same index.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Literal, NamedTuple
 
-from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT, has_format
+from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 
 FIRST_TIMELINE = 1
@@ -67,13 +67,11 @@ class RepositoryCut(NamedTuple):
 
 
 def uses_access(connection: sqlite3.Connection) -> bool:
-    """Returns whether any access setting (`ChangeAccess`) was ever applied to this state.
-
-    Format 4 has the tables in any case.
-    """
-    if not has_format(connection, RECOVERY_FORMAT):
-        # Not by the format's number, in which one wrong bit would turn all rules off.
-        return bool(connection.execute("PRAGMA table_info(users)").fetchall())
+    """Returns whether any access setting (`ChangeAccess`) was ever applied to this state."""
+    if not has_format(connection, ACCESS_FORMAT):
+        # Not by the format's number alone, in which one wrong bit would turn all rules off.
+        tables = ("users", "grants", "policies", "issuers", "signing_key")
+        return any(connection.execute(f"SELECT 1 FROM {one}").fetchone() for one in tables)  # noqa: S608
     check_rows(connection, "access_unused")
     return connection.execute("SELECT 1 FROM access_unused").fetchone() is None
 
@@ -83,16 +81,12 @@ def current_timeline(connection: sqlite3.Connection) -> int:
 
     It is also the incarnation of every repository.
     """
-    if not has_format(connection, RECOVERY_FORMAT):
-        return FIRST_TIMELINE
     check_rows(connection, "timelines")
     return connection.execute("SELECT max(number) FROM timelines").fetchone()[0] or FIRST_TIMELINE
 
 
 def purged_repositories(connection: sqlite3.Connection) -> list[str]:
     """Returns the ids of the repositories that were permanently removed."""
-    if not has_format(connection, RECOVERY_FORMAT):
-        return []
     check_rows(connection, "purged")
     rows = connection.execute("SELECT repository_id FROM purged ORDER BY repository_id")
     return [row[0] for row in rows]
@@ -107,12 +101,7 @@ def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_
     check_rows(connection, "timelines")
     horizon_ms = max(0, now_ms - retention_ms)
     query = "SELECT 1 FROM timelines WHERE cause = 'restore' AND time_ms > ?"
-    if (
-        has_format(connection, RECOVERY_FORMAT)
-        and connection.execute(query, (horizon_ms,)).fetchone()
-    ):
-        return 0
-    return horizon_ms
+    return 0 if connection.execute(query, (horizon_ms,)).fetchone() else horizon_ms
 
 
 def whole_entries(
@@ -135,8 +124,6 @@ def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
     """Returns (log index, log time) of the newest row trimmed from the group's history; zeros if
     none was.
     """
-    if not has_format(connection, RECOVERY_FORMAT):
-        return 0, 0
     check_rows(connection, "history_cut")
     return connection.execute("SELECT log_index, time_ms FROM history_cut").fetchone() or (0, 0)
 
@@ -145,8 +132,6 @@ def repository_cut(connection: sqlite3.Connection, repository_id: str) -> Reposi
     """Returns the newest transaction trimmed from a repository's history; None if the history is
     complete.
     """
-    if not has_format(connection, RECOVERY_FORMAT):
-        return None
     check_rows(connection, "cut_repositories", repository_id)
     query = "SELECT counter, time_ms, creator FROM cut_repositories WHERE repository_id = ?"
     row = connection.execute(query, (repository_id,)).fetchone()

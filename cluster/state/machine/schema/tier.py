@@ -1,4 +1,4 @@
-"""State format 8: the tables of the tier, which `EnableTier` adds. Pure, see apply.py.
+"""State format 8: the tables of the tier. `EnableTier` migrates to it. Pure, see apply.py.
 
 A *name* is a pack's digest or the `lfs_name` of a file. Triggers keep the backlog, because pushes,
 forks, replacements, purges and restores all change the two tables that it follows.

@@ -5,6 +5,7 @@ import sqlite3
 from pathlib import Path
 
 import pytest
+from support.state.older_state import drop_later_tables
 from support.state.state_log import Log, update
 from support.state.wrong_rows import change_rows
 
@@ -15,7 +16,9 @@ from quorepo.cluster.disk.exporting import export_node
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.generations import out_of_service_file
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.connection import SUSPECT_FILE
+from quorepo.cluster.state.sums.head import read_head
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -57,6 +60,20 @@ def test_a_restore_passes_over_a_base_that_fails_its_sums(group, tmp_path):
     with group.rebuilt() as rebuilt:
         assert rebuilt.state.execute("SELECT name FROM refs").fetchall() == [(b"refs/heads/main",)]
         assert "damaged state from a node" in rebuilt.passed_over[0]
+
+
+def test_a_base_without_the_later_tables_is_not_taken_for_damaged(group, tmp_path):
+    group.push(update("refs/heads/main", 1))
+    group.write_segment()
+    path = written_state(tmp_path / "node", group.log.entries)
+    drop_later_tables(path)
+    write_base(group.archived, path, group.places, 1000)
+
+    with group.rebuilt() as rebuilt:
+        assert rebuilt.passed_over == []
+        assert rebuilt.state.execute("SELECT * FROM lfs_files").fetchall() == []
+        check_everything(rebuilt.state)
+        assert read_head(rebuilt.state) is not None  # so this is the base, with no entry applied
 
 
 def test_an_export_continues_after_an_unreadable_page(tmp_path):

@@ -59,11 +59,23 @@ def spans(content):
 
 @pytest.mark.parametrize(
     "script",
-    ["PRAGMA user_version=2", "DROP TABLE paths", "ALTER TABLE refs RENAME COLUMN oid TO oie"],
+    [
+        "PRAGMA user_version=2",
+        "PRAGMA user_version=7",
+        "INSERT INTO users VALUES ('a', 0, 0); DELETE FROM local_sums_head; PRAGMA user_version=2",
+        "DROP TABLE paths",
+        "DROP TABLE users",
+        "ALTER TABLE refs RENAME COLUMN oid TO oie",
+    ],
 )
 def test_a_wrong_schema_or_format_is_refused_instead_of_losing_whole_tables(small, script):
     with pytest.raises(DamagedState, match="schema"):
         salvaged(changed(small, script))
+
+
+@pytest.mark.parametrize("script", ["DROP TABLE tier", "INSERT INTO access_unused VALUES (1)"])
+def test_damage_to_a_table_of_a_later_format_loses_and_invents_nothing(small, script):
+    assert salvaged(changed(small, script), "SELECT * FROM access_unused") == ([], [])
 
 
 @pytest.mark.parametrize(

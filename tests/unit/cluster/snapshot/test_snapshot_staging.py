@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.commands import script
+from support.state.older_state import drop_later_tables
 from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 from support.state.state_log import pack as pretended_pack
 
@@ -36,7 +37,9 @@ WRITTEN_OUT = re.compile(r'failpoint\(\s*"([a-z_.]+)"')
 PACKS = [pretended_pack(number) for number in range(3)]
 
 
-def source_state(tmp_path: Path, forks: int = 0) -> tuple[Path, peer_pb2.SnapshotManifest, bytes]:
+def source_state(
+    tmp_path: Path, forks: int = 0, *, is_older: bool = False
+) -> tuple[Path, peer_pb2.SnapshotManifest, bytes]:
     """A state with a repository of three packs; its copy, the manifest, and its export."""
     layout = GroupLayout(tmp_path / "source", GROUP)
     layout.create()
@@ -52,6 +55,8 @@ def source_state(tmp_path: Path, forks: int = 0) -> tuple[Path, peer_pb2.Snapsho
     position = store.copy_to(copy)
     export = store.export()
     store.close()
+    if is_older:
+        drop_later_tables(copy)
     manifest = peer_pb2.SnapshotManifest(
         format_version=FORMAT_VERSION,
         group=GROUP,
@@ -103,6 +108,18 @@ def test_database_is_resumed_where_it_stopped(tmp_path: Path) -> None:
     other = peer_pb2.SnapshotManifest.FromString(manifest.SerializeToString())
     other.log_time_ms += 1
     assert StagedSnapshot.begin(layout, other).received_bytes == 0
+
+
+def test_a_snapshot_without_the_later_tables_stays_as_sent_until_it_is_opened(tmp_path):
+    copy, manifest, export = source_state(tmp_path, is_older=True)
+    layout = receiver(tmp_path)
+    staged = take(layout, manifest, copy)
+    assert len(staged.distinct_packs()) == len(PACKS)
+    assert staged.database.read_bytes() == copy.read_bytes()
+
+    staged.activate()
+    with contextlib.closing(StateStore.open(layout)) as store:
+        assert store.export() == export
 
 
 def test_a_pack_that_forks_share_is_fetched_and_counted_once(tmp_path: Path) -> None:

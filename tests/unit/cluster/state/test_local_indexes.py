@@ -31,19 +31,16 @@ def test_a_full_disk_postpones_the_indexes_to_the_next_start(layout, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr(store_module, "connect_writer", connect_full)
         with contextlib.closing(StateStore.open(layout)) as store:
-            assert not store.read("testing", indexes)
+            assert "local_forks" not in store.read("testing", indexes)
             before = store.export()
     with contextlib.closing(StateStore.open(layout)) as store:
         assert "local_forks" in store.read("testing", indexes)
         assert store.export() == before
 
 
-def test_a_migration_indexes_its_tables(monkeypatch):
-    monkeypatch.setitem(local_indexes._INDEXES, "sizes", (LFS_FORMAT, "lfs_files (size)"))
+def test_a_table_that_is_created_early_gets_its_local_indexes():
     with Machine() as machine:
-        local_indexes.create_missing(machine.connection)
-        migrate(machine.connection, LFS_FORMAT)
-        assert "local_sizes" in indexes(machine.connection)
+        assert "local_lock_owners" in indexes(machine.connection)
 
 
 def steps_of_purge_plan(forks, others):

@@ -26,6 +26,7 @@ from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.machine.apply import REQUEST_WINDOW_MS, apply_entries
 from quorepo.cluster.state.machine.commands import check_command
 from quorepo.cluster.state.machine.schema import migrations
+from quorepo.cluster.state.machine.schema.formats import format_of
 from quorepo.cluster.state.machine.schema.migrations import NEWEST_FORMAT, migrate
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.store import StateStore
@@ -170,7 +171,7 @@ def test_batches_that_a_full_disk_rolls_back_leave_no_trace(store, tiny_ranges, 
     pages = connection.execute("PRAGMA max_page_count=1").fetchone()[0]
 
     def add_space(error):
-        connection.execute(f"PRAGMA max_page_count={pages + 3 * next(rollbacks)}")
+        connection.execute(f"PRAGMA max_page_count={pages + next(rollbacks)}")
         return error.sqlite_errorcode == sqlite3.SQLITE_FULL
 
     monkeypatch.setattr(store_module, "reclaim_space", add_space)
@@ -345,25 +346,13 @@ def test_the_cost_of_a_command_grows_only_with_its_own_size(tmp_path, monkeypatc
 
 @pytest.mark.parametrize("group", [0, 1])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_state_that_got_all_tables_early_agrees_with_one_that_migrates(tmp_path, group, seed):
-    with opened(tmp_path / "early", group) as store, store._transaction():
-        for statement in itertools.chain(*migrations._MIGRATIONS.values()):
-            if "removed_packs_by_digest" not in statement:  # it has sums, so only the log adds it
-                store._connection.execute(statement)
-        store._sums.rebuild(Trust.CONFIRMED)
-
-    entries = random_log(random.Random(seed), group, 200)
-    with opened(tmp_path / "early", group) as early, opened(tmp_path / "usual", group) as usual:
-        for start in range(0, len(entries), 10):
-            batch = entries[start : start + 10]
-            assert apply(early, *batch) == apply(usual, *batch)
-            assert checked_total(early) == checked_total(usual)
-        assert early.export() == usual.export()
-
-        for store in early, usual:  # the log may not have needed the newest format
-            with editing(store) as connection:
-                migrate(connection, NEWEST_FORMAT)
-        assert checked_total(early) == checked_total(usual)
+def test_apply_fills_no_table_before_the_log_has_migrated_to_its_format(tmp_path, group, seed):
+    """An older release's replica lacks those tables, so a row in one would make it differ."""
+    with opened(tmp_path, group) as store:
+        for entry in random_log(random.Random(seed), group, 200):
+            apply(store, entry)
+            for table in migrations.later_tables(format_of(store._connection)):
+                assert not store._connection.execute(f"SELECT 1 FROM {table}").fetchall()
 
 
 @pytest.fixture
