@@ -196,19 +196,16 @@ def pool_manager(
     *,
     allow_http: bool,
     allow_private: bool,
-    redirects_max: int,
     idle_timeout_s: float,
     ca_file: Path | None,
     proxy_url: str = "",
 ) -> urllib3.PoolManager:
-    """Returns a urllib3 pool manager that connects only to allowed addresses, also after redirects.
-    It takes no proxy from the environment, and does not retry failures.
+    """Returns a urllib3 pool manager that connects only to allowed addresses.
+    It takes no proxy from the environment, follows no redirect, and does not retry failures.
     """
     manager = urllib3.PoolManager(
         num_pools=4,
-        retries=urllib3.Retry(
-            total=None, connect=0, read=0, status=0, other=0, redirect=redirects_max
-        ),
+        retries=urllib3.Retry(total=None, connect=0, read=0, status=0, other=0, redirect=0),
         timeout=urllib3.Timeout(connect=idle_timeout_s, read=idle_timeout_s),
         cert_reqs="CERT_REQUIRED",
         ssl_context=_context(ca_file=ca_file),

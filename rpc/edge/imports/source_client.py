@@ -13,7 +13,7 @@ import threading
 from binascii import hexlify, unhexlify
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from itertools import chain, islice
-from urllib.parse import urljoin, urlsplit
+from urllib.parse import urlsplit
 
 import msgspec
 import urllib3
@@ -28,6 +28,7 @@ from quorepo.rpc.edge.imports.source_common import (
     failure_of,
     in_one_line,
     refusal,
+    send_request,
 )
 from quorepo.rpc.edge.imports.source_messages import RemoteSettings
 from quorepo.storage.errors import InvalidArgument, NotFound
@@ -276,34 +277,24 @@ class SourceClient:
         settings = self._settings
         credential = settings.authorization
 
-        for _ in range(settings.redirects_max + 1):
-            is_home = source_lfs.origin_of(url) == source_lfs.origin_of(settings.url)
-            response = self._connections.request(
-                "POST" if body else "GET",
-                url,
-                body,
-                headers=headers | ({"Authorization": credential} if credential and is_home else {}),
-                redirect=False,
-                preload_content=False,
-            )
-            if response.status == 200:
-                return url, response
+        def headers_for(url: str) -> dict[str, str]:
+            may_have = credential and source_lfs.same_origin(url, settings.url)
+            return headers | ({"Authorization": credential} if may_have else {})
 
-            with response:
-                if response.status == 401 and credential and not is_home:  # so it was not rejected
-                    words = (
-                        f"{self._host} redirects to {urlsplit(url).hostname}, which asks for an "
-                        "authorization (401); the credential goes only to the URL's own origin"
-                    )
-                    raise RequestFailed("SourceFailed", words, status=403)
+        method = "POST" if body else "GET"
+        url, response = send_request(self._connections, settings, method, url, headers_for, body)
+        if response.status == 200:
+            return url, response
 
-                location = response.get_redirect_location()
-                if not location or isinstance(body, Iterator):  # a stream cannot be sent again
-                    raise self._refusal(response, urlsplit(url).hostname or "")
-            url = urljoin(url, location)
-
-        words = f"{self._host} redirects more often than imports.redirects_max allows"
-        raise RequestFailed("LimitExceeded", words, "imports.redirects_max")
+        with response:
+            is_withheld = credential and not source_lfs.same_origin(url, settings.url)
+            if response.status == 401 and is_withheld:  # so it was not rejected
+                words = (
+                    f"{self._host} redirects to {urlsplit(url).hostname}, which asks for an "
+                    "authorization (401); the credential goes only to the URL's own origin"
+                )
+                raise RequestFailed("SourceFailed", words, status=403)
+            raise self._refusal(response, urlsplit(url).hostname or "")
 
     def _refusal(self, response: urllib3.BaseHTTPResponse, host: str) -> RequestFailed:
         verb = "refuses the" if self._settings.authorization else "asks for an"

@@ -10,17 +10,12 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from http.client import IncompleteRead, RemoteDisconnected
+from urllib.parse import urljoin, urlsplit
 
 import urllib3
-from urllib3.exceptions import (
-    HTTPError,
-    MaxRetryError,
-    ProtocolError,
-    TimeoutError,
-    URLSchemeUnknown,
-)
+from urllib3.exceptions import HTTPError, ProtocolError, TimeoutError, URLSchemeUnknown
 
 from quorepo.rpc.common.retry_after import retry_after_s
 from quorepo.rpc.edge.allowed_connections import AddressRefused, ProxyFailed, pool_manager
@@ -185,7 +180,6 @@ def connections(settings: RemoteSettings) -> urllib3.PoolManager:
         return pool_manager(
             allow_http=settings.allow_http,
             allow_private=settings.allow_private,
-            redirects_max=settings.redirects_max,
             idle_timeout_s=settings.idle_timeout_s,
             ca_file=settings.ca_file,
             proxy_url=settings.proxy_url,
@@ -193,6 +187,35 @@ def connections(settings: RemoteSettings) -> urllib3.PoolManager:
     except OSError as error:
         words = f"this node cannot load imports.ca_file: {error.strerror}"
         raise RequestFailed("SourceFailed", words) from error
+
+
+def send_request(
+    pool: urllib3.PoolManager,
+    settings: RemoteSettings,
+    method: str,
+    url: str,
+    headers_for: Callable[[str], dict[str, str]],
+    body: bytes | Iterable[bytes] | None,
+) -> tuple[str, urllib3.BaseHTTPResponse]:
+    """Sends a request, follows its redirects, and returns the last URL with its unread response.
+
+    Like git-lfs, it keeps the method and the body after every kind of redirect. An iterator cannot
+    be sent again, so its redirect is returned. `headers_for` returns the headers that a URL may
+    get. Raises RequestFailed, and urllib3's errors.
+    """
+    for _ in range(settings.redirects_max + 1):
+        response = pool.urlopen(
+            method, url, redirect=False, headers=headers_for(url), body=body, preload_content=False
+        )
+        location = response.get_redirect_location()
+        if not location or isinstance(body, Iterator):
+            return url, response
+        response.close()
+        url = urljoin(url, location)
+
+    host = urlsplit(settings.url).hostname
+    words = f"{host} redirects more often than imports.redirects_max allows"
+    raise RequestFailed("LimitExceeded", words, "imports.redirects_max")
 
 
 def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> RequestFailed:
@@ -205,12 +228,6 @@ def failure_of(error: BaseException, host: str, idle_timeout_s: float) -> Reques
         if isinstance(seen, URLSchemeUnknown):
             return RequestFailed(
                 "SourceNotAllowed", f"{host} redirects to a scheme that is not allowed"
-            )
-        if isinstance(seen, MaxRetryError) and "redirect" in str(seen.reason):
-            return RequestFailed(
-                "LimitExceeded",
-                f"{host} redirects more often than imports.redirects_max allows",
-                "imports.redirects_max",
             )
         if isinstance(seen, TimeoutError):
             words = f"{host} sent nothing for {idle_timeout_s:g} s (imports.idle_timeout_s)"

@@ -5,17 +5,25 @@ they pass the same address checks, and the import's credential stays with the so
 link may hold a secret, and no message shows it. The receiver checks each file's hash.
 
 As in git-lfs, a batch goes in rounds: each asks for new links to the files that have failed so far.
+A download continues where it was cut. An upload counts only if the server confirms it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
+import re
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, BinaryIO
+from functools import partial
+from io import BufferedRandom
+from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qs
 
 import msgspec
@@ -35,6 +43,7 @@ from quorepo.rpc.edge.imports.source_common import (
     is_transient_status,
     refusal,
     report,
+    send_request,
 )
 from quorepo.rpc.edge.imports.source_messages import (
     FindMissingLfs,
@@ -56,6 +65,8 @@ _GONE = (404, 410)
 _EXPIRED = (400, 401, 403, *_GONE)  # what various servers answer to an expired link
 # LFS is unknown, switched off or over its quota there, so a retry would not help.
 _NOT_SERVED = (*_GONE, 402, 403, 405, 406, 422, 501, 507, 509)
+_NOT_ABOUT_RANGE = (401, 408, 429, 502, 503, 504)  # the whole file would get the same answer
+_OF_ONE_ORIGIN = ("authorization", "cookie", "host", "proxy-authorization")
 
 _own = threading.local()
 
@@ -90,6 +101,18 @@ class _Object(msgspec.Struct):
 
 class _Answer(msgspec.Struct):
     objects: list[_Object]
+
+
+class _Content:
+    """A file as a request's body. Each request reads it from the start, also after a redirect."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __iter__(self) -> Iterator[bytes]:
+        with open(self._path, "rb") as content:
+            while piece := content.read(_PIECE_BYTES):
+                yield piece
 
 
 class _LinkRefused(RequestFailed):
@@ -169,6 +192,27 @@ def _check_outage(settings: RemoteSettings, found: _Object | None) -> None:
         )
 
 
+def _too_short() -> RequestFailed:
+    words = "the source sends fewer bytes than a pointer says"
+    return RequestFailed("SourceDown", words, status=200)
+
+
+def _first_byte(response: urllib3.BaseHTTPResponse) -> int | None:
+    """Returns the offset in the file of the answer to a range request; None if it is unusable."""
+    stated = response.headers.get("Content-Range", "")
+    if response.status == 200 and not stated:
+        return 0
+    is_encoded = response.headers.get("Content-Encoding", "identity") != "identity"
+    first = re.match(r"bytes ([0-9]{1,19})-", stated)
+    return int(first[1]) if first and response.status in (200, 206) and not is_encoded else None
+
+
+def _is_page(response: urllib3.BaseHTTPResponse) -> bool:
+    """Returns whether an unread response is a web page. Some buckets call an empty one HTML."""
+    is_html = "text/html" in response.headers.get("Content-Type", "")
+    return is_html and response.length_remaining != 0
+
+
 def _describe(settings: RemoteSettings, problem: _Problem) -> str:
     said = in_one_line(settings, str(problem.message or "").encode())
     return f"({problem.code}): {said}" if said else f"({problem.code})"
@@ -183,13 +227,9 @@ class _Batch:
         self._settings = settings
         self._request = request
         self._counter = counter
-        self._lock = threading.Lock()  # of the counter, which writes frames
+        self._lock = threading.Lock()  # of `_reached`, and the counter, which writes frames
         self._retries = Retries.of(settings, is_mirror=request.is_mirror, is_lfs=True)
-        # urllib3 would otherwise act on `Retry-After` by itself.
-        self._redirects = urllib3.Retry(
-            total=None, connect=0, read=0, other=0, redirect=settings.redirects_max,
-            respect_retry_after_header=False,
-        )  # fmt: skip
+        self._reached: Counter[LocalLfsFile] = Counter()  # the furthest offset of each download
         self._host = str(parse_url(settings.url).host)
         self._halt: RequestFailed | None = (
             None  # the rest of the round fails with it, without a request
@@ -212,7 +252,7 @@ class _Batch:
             has_progress = self._round(threads, pending)
 
             # Links may expire during other transfers, so only the refusal of a new one is final.
-            # For the same reason, a round that transfers any file uses up no retry.
+            # For the same reason, a round that makes progress uses up no retry.
             may_have_expired = is_first or has_progress
             retried = 0 if has_progress else retried
             is_first = False
@@ -237,7 +277,10 @@ class _Batch:
         return failed is not None and self._retries.covers(failed)
 
     def _round(self, threads: ThreadPoolExecutor, files: list[LocalLfsFile]) -> bool:
-        """Tries each file once with a new link. Returns whether any was transferred."""
+        """Tries each file once with a new link. Returns whether any was transferred, or a download
+        got further than before.
+        """
+        reached = self._reached.total()
         found = self.ask([(file.oid, file.size) for file in files])
         self._halt = None
         outcomes = list(threads.map(lambda one: self._try(found.get(one.oid.hex()), one), files))
@@ -250,7 +293,7 @@ class _Batch:
 
         for failed in filter(self._ends_batch, filter(None, outcomes)):
             raise failed
-        return None in outcomes
+        return None in outcomes or self._reached.total() > reached
 
     def _ends_batch(self, failed: RequestFailed) -> bool:
         """Returns whether a file's failure is a long pause, or one like a forbidden address."""
@@ -300,7 +343,7 @@ class _Batch:
     def _ask_once(self, body: bytes) -> dict[str, _Object]:
         url = batch_url(self._settings.url)
         headers = _with_credential(self._settings, {"Accept": TYPE, "Content-Type": TYPE})
-        with self._translating_errors(), self._open("POST", url, headers, body) as response:
+        with self._translating_errors(), self._open("POST", url, headers, body) as (_, response):
             status = response.status
             is_page = status == 200 and "text/html" in response.headers.get("Content-Type", "")
             if status != 200 or is_page:
@@ -322,22 +365,65 @@ class _Batch:
             words = f"the source {verb} a file {_describe(self._settings, problem)}"
             raise _FileRefused(LfsReason(words, problem.code in _NOT_SERVED, is_lacked))
 
-        headers = _own_headers(self._settings, link)
-        with self._follow("GET", found, link, headers) as response, open(file.path, "wb") as target:
-            if response.status != 200:
-                raise self._link_refusal(response, link, "a download failed")
-            for piece in response.stream(_PIECE_BYTES):
-                if target.tell() + len(piece) > file.size:
-                    words = "the source sends more bytes than a pointer says"
-                    raise _FileRefused(LfsReason(words))
-                target.write(piece)
-                with self._lock:
-                    self._counter.add(len(piece))
+        file.path.touch()
+        with open(file.path, "r+b") as target:
+            if target.seek(0, os.SEEK_END) and self._resume(found, link, file, target):
+                return
 
-            # Without a length, the end of a lost connection looks like the end of the file.
-            if target.tell() < file.size and response.length_remaining is None:
-                words = "the source sends fewer bytes than a pointer says"
-                raise RequestFailed("SourceDown", words, status=200)
+            headers = _own_headers(self._settings, link)
+            with self._follow("GET", found, link, headers) as (_, response):
+                if response.status != 200:
+                    raise self._link_refusal(response, link, "a download failed")
+                target.seek(0)  # without truncating, so that an earlier cut loses nothing
+                self._receive(response, file, target)
+            target.truncate()
+
+    def _resume(
+        self, found: _Object, link: _Link, file: LocalLfsFile, target: BufferedRandom
+    ) -> bool:
+        """Downloads what follows the end of `target`. Raises RequestFailed.
+
+        Returns False if the server refuses the range or answers it wrongly, so that only a request
+        for the whole file can help.
+        """
+        if (start := target.tell()) < file.size:
+            headers = _own_headers(self._settings, link) | {"range": f"bytes={start}-"}
+            with self._follow("GET", found, link, headers) as (_, response):
+                if response.status in _NOT_ABOUT_RANGE:
+                    raise self._link_refusal(response, link, "a download failed")
+                if (first := _first_byte(response)) is None or first > start:
+                    return False
+                target.seek(first)
+                try:
+                    self._receive(response, file, target)
+                except _FileRefused:
+                    target.truncate(0)
+                    return False
+            if response.status == 206 and start < target.tell() < file.size:  # it limits a range
+                raise _too_short()
+
+        target.seek(0)
+        if hashlib.file_digest(target, "sha256").digest() == file.oid:
+            return True
+        target.truncate(0)
+        return False
+
+    def _receive(
+        self, response: urllib3.BaseHTTPResponse, file: LocalLfsFile, target: BufferedRandom
+    ) -> None:
+        """Writes a response's body to `target`. Raises RequestFailed."""
+        # `read` would drop the last, incomplete piece before a cut.
+        while piece := response.read1(_PIECE_BYTES):
+            if target.tell() + len(piece) > file.size:
+                raise _FileRefused(LfsReason("the source sends more bytes than a pointer says"))
+            target.write(piece)
+            with self._lock:
+                self._counter.add(len(piece))
+                self._reached[file] = max(self._reached[file], target.tell())
+
+        # Without a length, the end of a lost connection looks like the end of the file.
+        if target.tell() < file.size and response.length_remaining is None:
+            raise _too_short()
 
     def _put(self, found: _Object | None, file: LocalLfsFile) -> None:
         """Uploads a file. No link means that the server already has it. Raises RequestFailed."""
@@ -350,33 +436,38 @@ class _Batch:
         if not upload:
             return
 
-        with open(file.path, "rb") as content:
-            kind = "application/octet-stream"
-            is_sure = self._deliver("PUT", found, upload, kind, content, file.size)
-        if not (is_sure or _is_stored(self.ask([(file.oid, file.size)]).get(found.oid))):
-            raise RequestFailed(
-                "SourceDown", f"{self._host} did not store an LFS file (409)", status=409
-            )
-
+        kind = "application/octet-stream"
+        doubt = self._deliver("PUT", found, upload, kind, _Content(file.path), file.size)
         if verify:  # it has its own retries, because the next round may offer no action at all
             body = msgspec.json.encode({"oid": found.oid, "size": file.size})
-            self._retries.run(lambda: self._deliver("POST", found, verify, TYPE, body, len(body)))
+            post = partial(self._deliver, "POST", found, verify, TYPE, body, len(body))
+            doubt = self._retries.run(post) or doubt
+
+        # Only now, because some servers list a file only once it is verified.
+        if doubt and not _is_stored(self.ask([(file.oid, file.size)]).get(found.oid)):
+            words = f"{self._host} did not store an LFS file ({doubt})"
+            raise RequestFailed("SourceDown", words, status=409)
 
     def _deliver(
-        self, method: str, found: _Object, link: _Link, kind: str, body: bytes | BinaryIO, size: int
-    ) -> bool:
-        """Sends a body. Returns False if only another batch can show whether it was stored."""
+        self, method: str, found: _Object, link: _Link, kind: str, body: bytes | _Content, size: int
+    ) -> str:
+        """Sends a body. Returns "" if the server confirmed it, and else the reason for doubt: only
+        another batch can then show whether it was stored.
+        """
         headers = {"content-type": kind, "accept": TYPE}
         headers |= _own_headers(self._settings, link)
         headers.pop("transfer-encoding", None)  # Gitea asks for chunks, and takes a length too
         headers["content-length"] = str(size)
-        with self._translating_errors(), self._follow(method, found, link, headers, body) as answer:
+        request = self._follow(method, found, link, headers, body)
+        with self._translating_errors(), request as (url, answer):
             if (method, answer.status) == ("PUT", 409):  # a slow quorepo begins its answer so
                 answer.read(_ANSWER_BYTES_MAX)  # keepalives, until the upload has ended
-                return False
+                return "409"
             if answer.status // 100 != 2:
                 raise self._link_refusal(answer, link, "an LFS upload failed")
-        return True
+            if url != link.href:
+                return "its link redirects, perhaps to a sign-in page"
+            return "its link leads to a web page" if _is_page(answer) else ""
 
     def _link_refusal(
         self, response: urllib3.BaseHTTPResponse, link: _Link, words: str
@@ -407,8 +498,8 @@ class _Batch:
         found: _Object,
         link: _Link,
         headers: dict[str, str],
-        body: bytes | BinaryIO | None = None,
-    ) -> Iterator[urllib3.BaseHTTPResponse]:
+        body: bytes | _Content | None = None,
+    ) -> Iterator[tuple[str, urllib3.BaseHTTPResponse]]:
         """Sends a link's request. Like git-lfs, it adds the credential only where it was asked for.
 
         A bucket refuses a presigned link that comes with a credential.
@@ -418,29 +509,37 @@ class _Batch:
         is_api = link is found.offered.verify or _is_below_api(settings, link)
 
         if not (may_add and (is_api or start in self._challenged)):
-            with self._open(method, link.href, headers, body) as response:
+            with self._open(method, link.href, headers, body) as (url, response):
                 if not (may_add and response.status == 401):
-                    yield response
+                    yield url, response
                     return
             self._challenged.add(start)
-            if not (body is None or isinstance(body, bytes)):
-                body.seek(0)
 
-        with self._open(method, link.href, _with_credential(settings, headers), body) as response:
-            yield response
+        with self._open(method, link.href, _with_credential(settings, headers), body) as answer:
+            yield answer
 
+    @contextlib.contextmanager
     def _open(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | BinaryIO | None = None
-    ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
-        """Sends a request. urllib3 drops `Authorization` when a redirect leaves the origin."""
+        self, method: str, url: str, headers: dict[str, str], body: bytes | _Content | None = None
+    ) -> Iterator[tuple[str, urllib3.BaseHTTPResponse]]:
+        """Sends a request, and yields its last URL and response. As in git-lfs, no credential
+        follows a redirect to another origin.
+        """
+        settings = self._settings
         if not hasattr(_own, "connections"):
-            _own.connections = connections(self._settings)
+            _own.connections = connections(settings)
         if "user-agent" not in headers:
             headers = headers | AS_GIT_LFS
-        response = _own.connections.request(
-            method, url, headers=headers, body=body, retries=self._redirects, preload_content=False
-        )
-        return contextlib.closing(response)
+
+        def headers_for(target: str) -> dict[str, str]:
+            if same_origin(target, url):
+                return headers
+            kept = _without_echo(settings, headers)
+            return {name: kept[name] for name in kept if name.lower() not in _OF_ONE_ORIGIN}
+
+        last, response = send_request(_own.connections, settings, method, url, headers_for, body)
+        with contextlib.closing(response):
+            yield last, response
 
 
 def download_actions(
@@ -466,9 +565,12 @@ def download_actions(
 def _own_headers(settings: RemoteSettings, link: _Link) -> dict[str, str]:
     """Returns a link's headers in lower case, without a credential echoed for another origin."""
     headers = {name.lower(): value for name, value in (link.header or {}).items()}
-    if not settings.authorization or _is_home(settings, link):
-        return headers
-    return {name: value for name, value in headers.items() if settings.authorization not in value}
+    return headers if _is_home(settings, link) else _without_echo(settings, headers)
+
+
+def _without_echo(settings: RemoteSettings, headers: dict[str, str]) -> dict[str, str]:
+    secret = settings.authorization
+    return {name: value for name, value in headers.items() if not (secret and secret in value)}
 
 
 def _may_add_credential(settings: RemoteSettings, found: _Object, link: _Link) -> bool:
@@ -485,7 +587,7 @@ def _with_credential(settings: RemoteSettings, headers: dict[str, str]) -> dict[
 
 
 def _is_home(settings: RemoteSettings, link: _Link) -> bool:
-    return origin_of(link.href) == origin_of(settings.url)
+    return same_origin(link.href, settings.url)
 
 
 def _is_below_api(settings: RemoteSettings, link: _Link) -> bool:
@@ -503,7 +605,11 @@ def objects_of(response: urllib3.BaseHTTPResponse) -> dict[str, _Object]:
     return {one.oid: one for one in answer.objects}
 
 
-def origin_of(url: str) -> tuple[str | None, str | None, int]:
-    """Returns a URL's scheme, host and port, as urllib3 parses them when it connects."""
+def same_origin(url: str, other: str) -> bool:
+    """Returns whether two URLs have one scheme, host and port, as urllib3 parses them."""
+    return _origin_of(url) == _origin_of(other)
+
+
+def _origin_of(url: str) -> tuple[str | None, str | None, int]:
     parts = parse_url(url)
     return parts.scheme, parts.host, parts.port or (443 if parts.scheme == "https" else 80)

@@ -119,9 +119,7 @@ def test_what_was_checked_is_connected_to_and_a_name_is_asked_once(
 
     monkeypatch.setattr("quorepo.rpc.edge.allowed_connections.socket.getaddrinfo", resolve)
     monkeypatch.setattr("quorepo.rpc.edge.allowed_connections.is_public", judge)
-    manager = pool_manager(
-        allow_http=True, allow_private=False, redirects_max=0, idle_timeout_s=10, ca_file=None
-    )
+    manager = pool_manager(allow_http=True, allow_private=False, idle_timeout_s=10, ca_file=None)
     url = f"http://changing.example:{port}/app.git/HEAD"
     with pytest.raises(AddressRefused, match=r"192\.0\.2\.7"):
         manager.request("GET", url)

@@ -142,7 +142,7 @@ def test_the_proxy_gets_only_an_address_that_was_checked(api, edge, far, proxy, 
     monkeypatch.setattr(allowed_connections, "is_public", lambda _: True)
     post(api, far)
     with allowed_connections.pool_manager(
-        allow_http=True, allow_private=False, redirects_max=0, idle_timeout_s=PATIENCE_S,
+        allow_http=True, allow_private=False, idle_timeout_s=PATIENCE_S,
         ca_file=edge.config.imports.ca_file, proxy_url=proxy.url,
     ) as manager:  # fmt: skip
         assert manager.request("GET", far.url("hook")).data == b"fine"
@@ -168,7 +168,7 @@ def test_a_silent_address_is_passed_over(api, edge, far, proxy, monkeypatch, is_
     monkeypatch.setitem(edge.config.callbacks.__dict__, "allow_private", False)
     monkeypatch.setitem(edge.config.node.__dict__, "proxy_url", proxy_url)
     manager = allowed_connections.pool_manager(
-        allow_http=True, allow_private=False, redirects_max=0, idle_timeout_s=60,
+        allow_http=True, allow_private=False, idle_timeout_s=60,
         ca_file=edge.config.imports.ca_file, proxy_url=proxy_url,
     )  # fmt: skip
 

@@ -156,9 +156,9 @@ def run_import(client, path, url, **options):
     return client.imports.wait(client.imports.start(path, url, **options).name)
 
 
-def run_mirror(client, path, url, direction):
-    """Waits for a new mirror's first run, which must copy everything."""
-    client.mirrors.add(path, url, direction)
+def first_run(client, path, url, direction, **options):
+    """Returns a new mirror's status after its first run, and removes the mirror."""
+    client.mirrors.add(path, url, direction, **options)
     status = eventually(
         lambda: [
             mirror.status
@@ -167,6 +167,12 @@ def run_mirror(client, path, url, direction):
         ]
     )[0]
     client.mirrors.remove(path, url)
+    return status
+
+
+def run_mirror(client, path, url, direction, **options):
+    """Waits for a new mirror's first run, which must copy everything."""
+    status = first_run(client, path, url, direction, **options)
     assert (status.last_error, list(status.left_alone), status.warning) == ("", [], "")
 
 
@@ -281,6 +287,69 @@ def test_a_link_gets_the_credential_only_if_git_lfs_would_send_it(
     forge.edit = lambda told: told.update(authenticated=is_authenticated)
     assert run_import(client, path, forge.copy("app"), authorization=SECRET).lfs.files == 2
     assert {given for asked, given in forge.gateway.seen if "?signature" in asked} == sent
+
+
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
+def test_a_redirected_upload_takes_its_content_along_but_no_credential(
+    client, forge, old, tmp_path, status
+):
+    def redirect(handler):
+        if handler.command == "PUT":
+            answer(handler, status, Location=store.url(handler.path[1:]))
+        return handler.command == "PUT"
+
+    def take(handler):
+        assert (handler.command, handler.headers["X-Link"]) == ("PUT", "kept")
+        assert not {"Authorization", "Cookie", "X-Echo"} & set(map(str.title, handler.headers))
+        return forge._serve_lfs(handler)
+
+    def add_headers(told):
+        if upload := told.get("actions", {}).get("upload"):
+            own = {"Authorization": "Bearer link", "Cookie": "a=b", "X-Echo": SECRET}
+            upload["header"] = own | {"X-Link": "kept"}
+
+    run_import(client, old.path, forge.copy("source"))
+    bare = forge.empty("copy")
+    with backend(tmp_path) as store:
+        forge.hook, forge.edit, store.instead = redirect, add_headers, take
+        run_mirror(client, old.path, forge.gateway.url(bare.name), "push", authorization=SECRET)
+    assert (set(forge.files.values()), forge.verified) == (set(FILES), set(forge.files))
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "kind"),
+    [
+        ("PUT", 303, "text/html"),
+        ("PUT", 307, "text/plain"),
+        ("PUT", 200, "text/html"),
+        ("POST", 303, "text/html"),  # of the verification
+    ],
+)
+def test_a_sign_in_page_does_not_count_as_a_stored_file(client, forge, old, method, status, kind):
+    def sign_in(handler):
+        is_link = handler.command == method and handler.path.startswith("/store/")
+        if is_link and status != 200:
+            answer(handler, status, Location="/sign-in")
+        elif is_link or handler.path == "/sign-in":
+            answer(handler, 200, b"Sign in", Content_Type=kind)
+        return is_link or handler.path == "/sign-in"
+
+    run_import(client, old.path, forge.copy("source"))
+    bare, forge.hook = forge.empty("copy"), sign_in
+    if method == "PUT":
+        forge.edit = lambda told: told["actions"].pop("verify")
+    ended = first_run(client, old.path, forge.gateway.url(bare.name), "push")
+    assert "did not store an LFS file" in ended.last_error
+    assert refs_in(bare) == {}
+
+
+def test_an_empty_answer_confirms_an_upload_whatever_its_type(client, forge, old):
+    """Google's buckets call it HTML, and some servers offer every upload again."""
+    run_import(client, old.path, forge.copy("source"))
+    bare = forge.empty("copy")
+    forge.hook = lambda it: it.command == "PUT" and not answer(it, 200, Content_Type="text/html")
+    forge.edit = lambda told: told["actions"].pop("verify")
+    run_mirror(client, old.path, forge.gateway.url(bare.name), "push")
 
 
 def test_a_withheld_credential_is_explained(client, forge, path, tmp_path):
