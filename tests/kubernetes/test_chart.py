@@ -224,6 +224,28 @@ def test_a_new_size_is_refused_before_any_hook_runs(release):
     assert 'must stay {"size":"1.5Ti"' in refused.stderr
 
 
+def machines_min(release):
+    nodes = release.plane.get("statefulset", "git-quorepo", "-n", release.namespace)
+    rules = nodes["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    (hosts,) = (rule for rule in rules if rule["topologyKey"] == "kubernetes.io/hostname")
+    return hosts.get("minDomains")
+
+
+@pytest.mark.parametrize(
+    ("values", "minimum", "note"),
+    [
+        ({}, 3, "set spread.hosts=ScheduleAnyway"),
+        ({"join": ["a:7423"], "replicas": 2}, 3, "set spread.hosts=ScheduleAnyway"),
+        ({"spread": {"hosts": "ScheduleAnyway"}}, None, "Two voters may share a machine"),
+    ],
+)
+def test_voters_need_three_machines_unless_they_are_scheduled_anyway(
+    release, values, minimum, note
+):
+    assert note in release.helm("install", values=values).stdout
+    assert machines_min(release) == minimum
+
+
 def with_the_chart_of(version, release, folder):
     command = ["git", "archive", RELEASED_CHARTS[version], "deploy/helm"]
     files = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
@@ -235,8 +257,9 @@ def with_the_chart_of(version, release, folder):
 def test_an_installation_of_a_released_chart_upgrades(release, tmp_path, version):
     """Also with --reuse-values, which leaves out the defaults of new values."""
     with_the_chart_of(version, release, tmp_path).helm("install")
-    release.helm("upgrade", "--reuse-values")
-    release.helm("upgrade", values={"spread": {"machinesMin": 3}})
+    assert "set spread.machinesMin=3" in release.helm("upgrade", "--reuse-values").stdout
+    release.helm("upgrade", "--reset-values")
+    assert machines_min(release) == 3
     refused = release.helm("upgrade", values={"keepClaims": True}, check=False)
     assert "keepClaims cannot change after the install, and must stay unset" in refused.stderr
 
@@ -567,7 +590,6 @@ def test_the_packaged_chart_works_as_a_subchart(control_plane, tmp_path):
         ("tls.api=true", "tls.api needs tls.existingSecret"),
         ("join={a:7423},replicas=0", "must be at least 1"),
         ("expire.enabled=true", "needs config.backup.url or config.tier.url"),
-        ("spread.machinesMin=3,spread.hosts=ScheduleAnyway", "needs spread.hosts: DoNotSchedule"),
         ("config.http.tls.client_ca_file=/a,config.metrics.tls.client_ca_file=/a", "not both"),
         ("ssh.enabled=true,ssh.port=7420", "must differ from service.git.port"),
         ("expire.keep=30", "/expire/keep"),

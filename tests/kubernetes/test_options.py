@@ -135,3 +135,20 @@ def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp
         reader.type(f"kubectl uncordon {machine}")
         reader.type("kubectl -n git wait --for=condition=Ready pod/git-quorepo-0 --timeout=2m")
         assert pod()["spec"]["nodeName"] == machine
+
+
+def test_one_machine_keeps_its_majority_under_the_default_spread_and_can_opt_out(tmp_path):
+    with reader_with_cluster(tmp_path) as reader:
+        next(reader.steps("Install"))  # writes git.yaml
+        reader.type("kubectl cordon machine-{1,2,3,4,5}")
+        reader.type(f"helm install {HELM} --create-namespace --wait --set spread.machinesMin=0")
+
+        reader.type(f"helm upgrade {HELM}")
+        wait = "kubectl -n git wait --timeout=2m --for=condition"
+        eventually(
+            lambda: "met" in reader.type(f"{wait}=PodScheduled=false pod/git-quorepo-2 || :")
+        )
+        reader.type(f"{wait}=Ready pod/git-quorepo-0 pod/git-quorepo-1")
+
+        reader.type(f"helm upgrade {HELM} --set spread.hosts=ScheduleAnyway --wait")
+        reader.type("kubectl -n git rollout status statefulset/git-quorepo")

@@ -140,14 +140,15 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# How evenly the pods spread: ScheduleAnyway prefers, DoNotSchedule insists. Both work on a single
-# machine. Where machines have no zone label, only `hosts: DoNotSchedule` has an effect.
+# How evenly the pods spread: ScheduleAnyway prefers, DoNotSchedule insists. With fewer than three
+# machines, set `hosts: ScheduleAnyway`. Where machines have no zone label, only
+# `hosts: DoNotSchedule` has an effect.
 spread:
   zones: ScheduleAnyway
   hosts: DoNotSchedule
-  # With 3, a pod waits rather than join another while fewer than three machines take pods, as during
-  # a drain. Nothing moves a pod back later. 0 allows a trial on one machine.
-  machinesMin: 0
+  # While fewer machines take pods, as during a drain, a pod waits rather than join another, because
+  # nothing would move it back later. `hosts: ScheduleAnyway` turns this off.
+  machinesMin: 3
 nodeSelector: {}
 tolerations: []
 affinity: {}

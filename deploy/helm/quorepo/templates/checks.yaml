@@ -9,9 +9,6 @@
 {{- if and .Values.ssh.enabled (eq (int .Values.ssh.port) (int .Values.service.git.port)) }}
 {{- fail "ssh.port must differ from service.git.port" }}
 {{- end }}
-{{- if and .Values.spread.machinesMin (ne .Values.spread.hosts "DoNotSchedule") }}
-{{- fail "spread.machinesMin needs spread.hosts: DoNotSchedule" }}
-{{- end }}
 {{- if and (dig "http" "tls" "client_ca_file" "" .Values.config) (dig "metrics" "tls" "client_ca_file" "" .Values.config) }}
 {{- fail "the kubelet's probes have no client certificate: set client_ca_file for http or for metrics, not both" }}
 {{- end }}

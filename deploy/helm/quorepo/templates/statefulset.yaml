@@ -59,7 +59,7 @@ spec:
           whenUnsatisfiable: {{ $rule }}
           maxSkew: 1
           nodeTaintsPolicy: Honor
-          {{- if and (eq $key "kubernetes.io/hostname") $.Values.spread.machinesMin }}
+          {{- if and (eq $key "kubernetes.io/hostname") (eq $rule "DoNotSchedule") $.Values.spread.machinesMin }}
           minDomains: {{ $.Values.spread.machinesMin }}
           {{- end }}
           labelSelector:
