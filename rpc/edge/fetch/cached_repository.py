@@ -100,7 +100,8 @@ class CachedRepository(ServedRepository):
         """Opens the cache's repository even without a majority; stale local refs do no harm,
         because the client gets the forge's.
         """
-        return await self._open_following_rename(self._parts.stale_reads.open, path_of(self._path))
+        parts = self._parts
+        return await parts.guard.open_following_rename(parts.stale_reads.open, path_of(self._path))
 
     async def ls_refs(self, request: LsRefsRequest) -> list[bytes]:
         """Returns the answer to `ls-refs` from the upstream forge's refs, in pieces."""
