@@ -432,7 +432,7 @@ def test_nothing_counts_as_stored_in_an_archive_that_is_not_this_cluster_s(node,
     node.enable(backup=True).push()
     if case != "superseded":
         shutil.rmtree(node.folder / "archive")
-        (node.folder / "archive").mkdir()
+        node.archive = Archive.open(node.archive.bucket.url.location, create=True)
     if case != "empty":
         number = 1 if case == "foreign" else 2
         claim(node.archive, archive_pb2.Timeline(number=number, cluster_id="other"))
