@@ -38,6 +38,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.disk.links import link_or_copy
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import NO_SPACE, DamagedState, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
@@ -112,7 +113,7 @@ def export_node(
 
 
 def _refuse_folders(data_dir: Path, target: Path) -> None:
-    if not (data_dir / "node.json").exists() and not (data_dir / "groups").exists():
+    if not any(exists(data_dir / name, on_error=True) for name in ("node.json", "groups")):
         raise Rejected(
             f"{data_dir} holds no data of a node; nothing was written",
             next_step="check node.data_dir, and that its disk is mounted",
@@ -122,7 +123,7 @@ def _refuse_folders(data_dir: Path, target: Path) -> None:
             f"{target} lies in the data directory, and would be lost with it; nothing was written",
             next_step="choose a folder outside it",
         )
-    if target.exists() and any(entry.name != "lost+found" for entry in target.iterdir()):
+    if exists(target) and any(entry.name != "lost+found" for entry in target.iterdir()):
         raise Rejected(f"{target} is not empty; nothing was written", next_step="name a new folder")
 
 
@@ -131,7 +132,7 @@ def _paths(disk: StoppedDisk) -> dict[str, str]:
     try:
         if directory := disk.state(GROUP_DIRECTORY):
             return dict(directory.execute("SELECT repository_id, path FROM paths"))
-    except (FatalError, sqlite3.Error, FileNotFoundError) as error:
+    except (FatalError, sqlite3.Error, OSError) as error:
         disk.faults.append(f"the paths cannot be read: {str(error).partition(';')[0]}")
     return {}
 
@@ -225,7 +226,8 @@ class _Writer:
         if (deleted.purge_ms or 0) > load_position(self.state).log_time_ms:
             return False
         folder = self.layout.repository(deleted.repository_id)
-        return not folder.exists() and not (self.layout.retired / folder.name).exists()
+        places = folder, self.layout.retired / folder.name
+        return not any(exists(place, on_error=True) for place in places)
 
     def _new_folder(self, repository: Repository, path: str) -> Path:
         parent = self.target
@@ -259,7 +261,7 @@ class _Writer:
                     self.written[lfs_name(oid)] = target
                 else:
                     lacking.append(lfs_name(oid))
-                    if target.exists():
+                    if exists(target):
                         (folder / "bad").mkdir(exist_ok=True)
                         target.rename(folder / "bad" / name)
         more = f", and {len(lacking) - 1} more" if len(lacking) > 1 else ""
@@ -299,7 +301,8 @@ class _Writer:
                 self.layout.pack_paths(one, digest) for one in pack_holders(self.state, digest)
             )
         else:
-            yield from pack_copies(self.layout, digest)
+            with contextlib.suppress(OSError):  # the pack is then reported as missing
+                yield from pack_copies(self.layout, digest)
 
     def _loaded(self, name: bytes, targets: Sequence[Path]) -> bool:
         if name in self.unloaded or not (stored := stored_among(self.state, [name])):

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import itertools
+import os
 import shutil
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -32,9 +34,12 @@ from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.machine.commands import decode_command
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import DamagedState, FatalError, Rejected
+from quorepo.storage.disk.presence import matching
+from quorepo.storage.errors import BAD_BLOCK, NO_SPACE, DamagedState, FatalError, Rejected
 
 _READ_BYTES = 4 * 1024 * 1024
+_BLOCK_BYTES = 4096
+_STATE_FILES = ("CURRENT", "state.*", "snapshot.tmp/SWITCH")
 
 
 @contextlib.contextmanager
@@ -53,20 +58,58 @@ def locking_data_dir(data_dir: Path) -> Iterator[None]:
         yield
 
 
-def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> None:
+def copy_without_packs(data_dir: Path, groups: Sequence[int], target: Path) -> list[OSError]:
     """Copies the journal and the state files to `target`, which can then be opened like a data
-    directory at startup.
+    directory at startup. Returns an error for each file or folder that it could not read whole.
+
+    The journal's copy ends at its first error. A state's copy has zeros for each unreadable block.
+    Raises OSError for a full disk or a missing permission.
     """
-    journal = data_dir / "journal"
-    paths = list(journal.iterdir()) if journal.exists() else []  # `glob` hides a PermissionError
-    for group in groups:
-        folder = GroupLayout(data_dir, group).state_dir
-        paths += [*folder.glob("CURRENT"), *folder.glob("state.*")]
-        paths += folder.glob("snapshot.tmp/SWITCH")
-    for path in filter(Path.is_file, paths):
-        copy = target / path.relative_to(data_dir)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(path, copy)
+    unread: list[OSError] = []
+
+    def copy(path: Path, *, skips_bad_blocks: bool) -> None:
+        (copied := target / path.relative_to(data_dir)).parent.mkdir(parents=True, exist_ok=True)
+        _copy_readable(path, copied, skips_bad_blocks=skips_bad_blocks)
+
+    with _noting_unread(unread):
+        for path in matching(data_dir / "journal", "*.segment"):
+            copy(path, skips_bad_blocks=False)
+
+    for group, pattern in itertools.product(groups, _STATE_FILES):
+        with _noting_unread(unread):
+            for path in matching(GroupLayout(data_dir, group).state_dir, pattern):
+                with _noting_unread(unread):
+                    copy(path, skips_bad_blocks=True)
+    return list({str(error): error for error in unread}.values())
+
+
+@contextlib.contextmanager
+def _noting_unread(errors: list[OSError]) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in NO_SPACE or isinstance(error, PermissionError):
+            raise
+        errors.append(error)
+
+
+def _copy_readable(source: Path, target: Path, *, skips_bad_blocks: bool) -> None:
+    """Copies a file. After a read error, copies what it can block by block, and then raises."""
+    try:
+        shutil.copyfile(source, target)
+    except OSError as error:
+        if error.errno not in BAD_BLOCK:
+            raise
+        with source.open("rb") as file, target.open("wb") as copy:
+            for offset in range(0, source.stat().st_size, _BLOCK_BYTES):
+                try:
+                    block = os.pread(file.fileno(), _BLOCK_BYTES, offset)
+                except OSError:
+                    if not skips_bad_blocks:
+                        break
+                    block = bytes(_BLOCK_BYTES)
+                copy.write(block)
+        raise OSError(error.errno, error.strerror, str(source)) from error
 
 
 class StoppedDisk:
@@ -83,11 +126,12 @@ class StoppedDisk:
         self._inline: dict[bytes, tuple[int, int]] = {}  # a pack's digest: group and index
         self.faults: list[str] = []
         self._failing: dict[int, int] = {}  # by group: the index at which its replay stopped
-        copy_without_packs(data_dir, groups, scratch)
+        for unread in copy_without_packs(data_dir, groups, scratch):
+            self._lacks_entries("a file cannot be read", unread)
         try:
             (data_dir / "journal").stat()  # opening a missing journal would create an empty one
             self._journal = stack.enter_context(Journal.open(scratch / "journal"))
-        except (FatalError, FileNotFoundError) as error:
+        except (FatalError, OSError) as error:
             self._lacks_entries("the journal cannot be read", error)
 
     def state(self, group: int) -> sqlite3.Connection | None:
@@ -97,11 +141,11 @@ class StoppedDisk:
         Raises FatalError, sqlite3.Error, OSError.
         """
         layout = GroupLayout(self._data_dir, group)
-        if (generation := current_generation(layout)) is None:
+        if (generation := self._generation(layout)) is None:
             return None
         source = state_path(layout, generation)
         copy = self._scratch / source.relative_to(self._data_dir)
-        source.stat()  # connecting to a missing database would create an empty one
+        source.open("rb").close()  # connecting without a copy would create an empty database
         state = self._stack.enter_context(contextlib.closing(connect_writer(copy)))
         check_format(state, source, group)
         is_sound = self._check(state, layout)
@@ -127,16 +171,27 @@ class StoppedDisk:
             self._lacks_entries(f"the log of group {group} cannot be applied", error)
         return state
 
+    def _generation(self, layout: GroupLayout) -> int | None:
+        """Returns the generation that CURRENT names; if that is unreadable, the only one."""
+        try:
+            return current_generation(layout)
+        except OSError:  # it is among the faults
+            folder = GroupLayout(self._scratch, layout.group).state_dir
+            if len(states := matching(folder, "state.*.sqlite3")) != 1:
+                raise
+            return int(states[0].name.split(".")[1])
+
     def _check(self, state: sqlite3.Connection, layout: GroupLayout) -> bool:
         """Returns whether a state passes all checks; if not, adds a fault."""
         try:
             refuse_out_of_service(layout)
             with finding_damage():
                 check_everything(state)
-        except DamagedState as damage:
+        except (DamagedState, OSError) as error:
+            finding = error.finding if isinstance(error, DamagedState) else error
             self.faults.append(
                 f"the state of group {layout.group} is damaged, so repositories, paths or refs may "
-                f"be wrong or missing: {damage.finding}"
+                f"be wrong or missing: {finding}"
             )
             return False
         return True

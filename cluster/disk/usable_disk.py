@@ -28,6 +28,7 @@ from quorepo.cluster.state.machine.schema.row_checks import check_rows
 from quorepo.cluster.state.member_levels import refuse_held_level, refuse_other_level
 from quorepo.cluster.state.sums.checks import check_head
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import DamagedState, FatalError
 
 
@@ -49,7 +50,7 @@ def refuse_unusable_disk(data_dir: Path, node: str, *, holds_level: bool) -> Non
 
     with _ignoring_damage():
         check_headers(data_dir / "journal")
-    for path in (data_dir / "votes").glob("*.vote"):
+    for path in matching(data_dir / "votes", "*.vote", on_error=()):
         with _ignoring_damage():
             VoteFile(path)
 

@@ -36,6 +36,7 @@ from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, Rejected
 
 _RECOVERING = "recovering"
@@ -139,9 +140,10 @@ async def _opened(
         metrics, opened = ClusterMetrics(CollectorRegistry()), data_dir
         if scratch is not None:
             opened = scratch / "disk"
-            if not opened.exists():
+            if not exists(opened):
                 opened.mkdir(mode=0o700)
-                copy_without_packs(data_dir, groups, opened)
+                if unread := copy_without_packs(data_dir, groups, opened):
+                    raise unread[0]
         try:
             disk = await open_disk(opened, groups, DiskReserve(opened, 0), metrics, stack)
         except FatalError as error:
@@ -371,7 +373,7 @@ def _stored_survivor(stored: dict[str, Any], data_dir: Path) -> Survivor:
 
 def refuse_unfinished_recovery(data_dir: Path) -> None:
     """Raises FatalError (EXIT_CONFIG) if a recovery is unfinished. Called before a node starts."""
-    if (data_dir / _RECOVERING).exists():
+    if exists(data_dir / _RECOVERING):
         raise FatalError(
             f"a recovery of {data_dir} was started but did not finish; run quorepo cluster recover "
             "again (or take-over, if that began it), with the same configuration",

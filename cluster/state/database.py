@@ -38,6 +38,7 @@ from quorepo.cluster.state.sums.connection import (
 )
 from quorepo.cluster.state.sums.writer import summing_new_tables
 from quorepo.storage.disk.disk_space import is_caused_by_full_disk
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
@@ -189,8 +190,8 @@ def connect_untouched(path: Path) -> StateConnection:
     files.
     """
     # Immutable, so that SQLite creates no side files; with a write-ahead log they already exist.
-    mode = "ro" if path.with_name(f"{path.name}-wal").exists() else "ro&immutable=1"
-    if path.with_name(f"{path.name}-shm").exists():
+    mode = "ro" if exists(path.with_name(f"{path.name}-wal")) else "ro&immutable=1"
+    if exists(path.with_name(f"{path.name}-shm")):
         mode += "&readonly_shm=1"  # else even a reader rebuilds that file
     return sqlite3.connect(
         _uri(path, mode), uri=True, isolation_level=None, factory=StateConnection

@@ -72,6 +72,7 @@ from quorepo.cluster.state.sums.connection import (
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, NotFound, Unavailable
 
 _MOVES_MAX = 1000
@@ -434,8 +435,14 @@ class StateReader:
     @contextlib.contextmanager
     def _reading(self) -> Iterator[tuple[int, sqlite3.Connection]]:
         """A connection to the current generation, inside a transaction."""
-        refuse_wrong_disk(self._layout.data_dir)
-        refuse_out_of_service(self._layout)
+        try:
+            refuse_wrong_disk(self._layout.data_dir)
+            refuse_out_of_service(self._layout)
+        except OSError as error:
+            raise Unavailable(
+                f"cannot tell whether this node is in service: {error.strerror}",
+                next_step="ask another node, and check this node's disk",
+            ) from error
 
         connection: StateConnection | None = None
         try:
@@ -483,8 +490,8 @@ class StateReader:
             except sqlite3.OperationalError:
                 # The file went away: CURRENT moved on in between, or else something is wrong.
                 found = self._current()
-                if found == generation and not path.exists():
-                    raise DamagedState(f"{path.name} is missing") from None
+                if found == generation and not exists(path, on_error=False):
+                    raise DamagedState(f"{path.name} is missing or unreadable") from None
                 if found == generation:
                     raise
                 generation = found

@@ -69,6 +69,7 @@ from quorepo.storage.disk.disk_space import reclaim_space
 from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.disk.lfs_files import lfs_name
+from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
@@ -234,7 +235,9 @@ class StateStore:
     @classmethod
     def _open_file(cls, layout: GroupLayout, generation: int) -> StateStore:
         path = state_path(layout, generation)
-        if not path.exists() or path.stat().st_size <= 1:  # SQLite takes one byte for none
+        if (
+            not exists(path, on_error=False) or path.stat().st_size <= 1
+        ):  # SQLite takes one byte for none
             raise DamagedState(f"{path.name} is missing or empty")
 
         connection = connect_writer(path)

@@ -43,6 +43,7 @@ from quorepo.cluster.state.machine.shared_entries import share_entry
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.head import read_head
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.disk.presence import matching
 from quorepo.storage.errors import DamagedState, FatalError, NotFound
 from quorepo.storage.moments import wrong_clock_message
 
@@ -253,7 +254,7 @@ def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> ar
 
     Raises ArchiveDamaged.
     """
-    for leftover in (catalog, *state.parent.glob(f"{state.name}*")):
+    for leftover in (catalog, *matching(state.parent, f"{state.name}*")):
         leftover.unlink(missing_ok=True)
     if stamp == EMPTY:
         create_schema(state, log.group)

@@ -25,6 +25,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import begin_reading, connect_untouched
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
+from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, advice_to_empty
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
@@ -102,7 +103,7 @@ class TargetDisk:
         """
         if unfinished := self._read(RESTORING):
             return unfinished
-        is_unused = self.cluster_id() and not (self.data_dir / "boots.json").exists()
+        is_unused = self.cluster_id() and not exists(self.data_dir / "boots.json")
         finished = self._read(RESTORED) if is_unused else None
         return finished if finished and finished.asked == asked else None
 
@@ -127,7 +128,7 @@ class TargetDisk:
 
     def cluster_id(self) -> str:
         """Returns the id of the data directory's cluster; empty if it belongs to none."""
-        if not (self.data_dir / "node.json").exists():
+        if not exists(self.data_dir / "node.json"):
             return ""
         return NodeIdentity.open(self.data_dir, self.node, start=False).cluster_id
 
@@ -136,8 +137,8 @@ class TargetDisk:
         user.
         """
         if (
-            any(self.data_dir.glob("groups/*/*/*.git"))
-            or any(map(_state_has_data, self.data_dir.glob("groups/*/state.*.sqlite3")))
+            any(matching(self.data_dir, "groups/*/*/*.git"))
+            or any(map(_state_has_data, matching(self.data_dir, "groups/*/state.*.sqlite3")))
             or (may_write and self._journal_has_data(groups))  # opening a journal writes
         ):
             raise Rejected(
@@ -147,7 +148,7 @@ class TargetDisk:
             )
 
     def _journal_has_data(self, groups: tuple[int, ...]) -> bool:
-        if not (self.data_dir / "journal").exists():
+        if not exists(self.data_dir / "journal"):
             return False
         with contextlib.closing(Journal.open(self.data_dir / "journal")) as journal:
             commands = (
@@ -169,7 +170,7 @@ class TargetDisk:
         cluster.
         """
         for name in _OLD_FOLDERS:
-            if (self.data_dir / name).exists():
+            if exists(self.data_dir / name):
                 shutil.rmtree(self.data_dir / name)
         for name in _OLD_FILES:
             (self.data_dir / name).unlink(missing_ok=True)
@@ -184,13 +185,13 @@ class TargetDisk:
 
     def drop_unused_scratch(self) -> None:
         """Removes the scratch folder, unless an unfinished restore needs the packs in it."""
-        if self.scratch.exists() and not (self.data_dir / RESTORING).exists():
+        if exists(self.scratch) and not exists(self.data_dir / RESTORING):
             shutil.rmtree(self.scratch)
 
     def finish(self, attempt: Attempt) -> None:
         """Removes the scratch folder and marks the restore as finished, so the node can start."""
         self.save(attempt)
-        if self.scratch.exists():
+        if exists(self.scratch):
             shutil.rmtree(self.scratch)
         failpoint("restore.before_end")
         (self.data_dir / RESTORING).replace(self.data_dir / RESTORED)
