@@ -6,7 +6,6 @@ all revisions of one repository; that an object exists is checked where a query 
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any
@@ -15,7 +14,7 @@ from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
-from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import FOLDER, MODE_OF, ModeAndId
 from quorepo.storage.git.objects.wide_trees import FindEntries, may_have
 from quorepo.storage.git.tables.commit_graph import Commit, has_commit_graphs, read_commit
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
@@ -30,8 +29,8 @@ from quorepo.storage.workers.excerpts import excerpt, start_of, whole
 # no lines, the line before.
 Hunk = tuple[int, int, int, int]
 
-# Entries of one tree by name, in git's order: (mode as it is written, raw id).
-Tree = Mapping[bytes, tuple[bytes, bytes]]
+# Entries of one tree by name, in git's order.
+Tree = Mapping[bytes, ModeAndId]
 
 
 _TREE_ENTRIES_CACHED_MAX = 200_000  # about 150 bytes each
@@ -78,7 +77,7 @@ class Caches:
         """Creates empty caches, but takes over the costly results from `earlier`."""
         self.commits = CommitCache()
         self.trees: dict[bytes, Tree] = {}
-        self.lookups: dict[tuple[bytes, bytes], tuple[bytes, bytes] | None] = {}  # by tree and path
+        self.lookups: dict[tuple[bytes, bytes], ModeAndId | None] = {}  # by tree and path
         self.tree_entries = 0  # the size of both
         self.versions: VersionCache = earlier.versions if earlier else VersionCache()
         self.plain_sizes: dict[bytes, int] = earlier.plain_sizes if earlier else {}
@@ -128,7 +127,7 @@ class History:
         self._expected: Collection[bytes] = ()
         self._searches: dict[bytes, int] = {}
         self._line_counts: dict[bytes, int] = {}
-        self._wide: dict[bytes, dict[bytes, tuple[bytes, bytes] | None]] = {}
+        self._wide: dict[bytes, dict[bytes, ModeAndId | None]] = {}
         self._findall = named_entry_pattern(self.hash_bytes).findall
 
     def read(self, oid: bytes) -> tuple[int, bytes]:
@@ -249,7 +248,7 @@ class History:
             if kind != TREE:
                 raise self.wrong_kind(oid, kind, TREE)
             self.charge_memory(_PARSED_FACTOR * len(content))
-            tree = {name: (mode, entry) for mode, name, entry in self._findall(content)}
+            tree = {name: (MODE_OF[mode], entry) for mode, name, entry in self._findall(content)}
             caches.reserve_tree_entries(
                 max(len(tree), len(content) // 100) + 4
             )  # names may be long
@@ -260,7 +259,7 @@ class History:
         """Returns whether a tree is too large for this process to parse just to look up a name."""
         return self._is_bounded and tree not in self._caches.trees and self.size(tree) > _WIDE_BYTES
 
-    def child(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
+    def child(self, tree: bytes, name: bytes) -> ModeAndId | None:
         """Returns (mode, id) of the entry `name` of a tree, or None, and caches the parsed tree for
         later lookups unless it is very large. `named` does not cache it.
         """
@@ -283,7 +282,7 @@ class History:
         """
         self._expected = paths
 
-    def named(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
+    def named(self, tree: bytes, name: bytes) -> ModeAndId | None:
         """Returns (mode, id) of the entry with that name in one tree, or None. Raises NotFound,
         InvalidArgument.
 
@@ -304,7 +303,7 @@ class History:
             known = self.tree(tree)
         return known.get(name)
 
-    def _named_by_worker(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
+    def _named_by_worker(self, tree: bytes, name: bytes) -> ModeAndId | None:
         known = self._wide.setdefault(tree, {})
         if name not in known:
             if (kind := self.objects.object_type(tree)) != TREE:
@@ -314,30 +313,30 @@ class History:
             known.update(zip(names, found, strict=True))
         return known[name]
 
-    def entry(self, tree: bytes | None, components: list[bytes]) -> tuple[bytes, bytes] | None:
+    def entry(self, tree: bytes | None, components: list[bytes]) -> ModeAndId | None:
         """Returns (mode, id) of the entry at a path below a tree, or None."""
         self.charge_memory(_LOOKUP_BYTES * len(components))
-        found = None if tree is None else (b"40000", tree)
+        found = None if tree is None else (FOLDER, tree)
         for component in components:
-            if found is None or not is_folder(found[0]):
+            if found is None or found[0] != FOLDER:
                 return None
             found = self.tree(found[1]).get(component)
         return found
 
-    def uncached_entry(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+    def uncached_entry(self, tree: bytes, path: bytes) -> ModeAndId | None:
         """Returns (mode, id) of the entry at a path below a tree, or None, without caching the
         trees; it suits walks, which need one entry from many versions of a tree.
         """
-        found: tuple[bytes, bytes] | None = (b"40000", tree)
+        found: ModeAndId | None = (FOLDER, tree)
         names = path.split(b"/")
         self.charge_memory(_LOOKUP_BYTES * len(names))
         for name in names:
-            if found is None or not is_folder(found[0]):
+            if found is None or found[0] != FOLDER:
                 return None
             found = self.named(found[1], name)
         return found
 
-    def cached_entry(self, tree: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+    def cached_entry(self, tree: bytes, path: bytes) -> ModeAndId | None:
         """Returns (mode, id) of the entry at a path below a tree, or None, and caches the result
         for the next query.
         """
@@ -352,16 +351,14 @@ class History:
         caches.lookups[tree, path] = found
         return found
 
-    def same_at(
-        self, one: tuple[bytes, bytes], other: tuple[bytes, bytes], components: list[bytes]
-    ) -> bool:
+    def same_at(self, one: ModeAndId, other: ModeAndId, components: list[bytes]) -> bool:
         """Returns whether two trees have the same entry at a path. The first tree must have it.
 
         It stops at the first folder that both share. Raises NotFound.
         """
         self.charge_memory(_LOOKUP_BYTES * len(components))
         for component in components:
-            if not (is_folder(one[0]) and is_folder(other[0])):
+            if not one[0] == other[0] == FOLDER:
                 return False
             mine = self.tree(one[1]).get(component)
             theirs = self.tree(other[1]).get(component)
@@ -490,23 +487,3 @@ class _Including(History):
 
     def size(self, oid: bytes) -> int:
         return len(self._unstored[oid][1]) if oid in self._unstored else super().size(oid)
-
-
-def is_folder(mode: bytes) -> bool:
-    """Returns whether a tree's entry of this mode is a tree."""
-    return KIND_OF[mode] == TREE
-
-
-def is_gitlink(mode: bytes) -> bool:
-    """Returns whether a tree's entry of this mode names a commit of a submodule."""
-    return KIND_OF[mode] == COMMIT
-
-
-@functools.lru_cache(maxsize=64)
-def mode_number(mode: bytes) -> int:
-    """Returns the mode as git reads it (cache.h, canon_mode()): old trees have
-    0100664 for 0100644."""
-    number = int(mode, 8)
-    if number & 0o170000 == 0o100000:
-        return 0o100755 if number & 0o100 else 0o100644
-    return {TREE: 0o040000, BLOB: 0o120000, COMMIT: 0o160000}[KIND_OF[mode]]

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.diff.changed_paths import Change, PathFilter, changed_paths
@@ -23,7 +24,7 @@ from quorepo.storage.history.diff.renames import RenameOptions, find_renames
 from quorepo.storage.history.files.attributes import Attributes
 from quorepo.storage.history.files.trees import Listed, lfs_pointer, list_tree
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log import log_walk, merge_base
 from quorepo.storage.history.log.diverging import count_diverging
 from quorepo.storage.history.search import Match, Position, search
@@ -250,7 +251,7 @@ class Tree(Query[Page[Listed]]):
 class FolderPage(Struct):
     """Some entries of a folder as (name, mode, id), and the number of all its entries."""
 
-    entries: list[tuple[bytes, bytes, bytes]]
+    entries: list[tuple[bytes, int, bytes]]
     total: int
 
 
@@ -266,7 +267,7 @@ class PageOfFolder(Query[FolderPage]):
         """Returns one page of a folder's entries, subfolders first, and their total number."""
         entries = history.tree(self.tree)
         history.charge_listing(entries, b"")
-        names = sorted(entries, key=lambda name: not is_folder(entries[name][0]))
+        names = sorted(entries, key=lambda name: entries[name][0] != FOLDER)
         shown = names[self.start : self.start + self.limit]
         return FolderPage([(name, *entries[name]) for name in shown], len(names))
 

@@ -13,10 +13,11 @@ import itertools
 from collections.abc import Iterator, Mapping
 
 from quorepo.storage.errors import Rejected
+from quorepo.storage.git.objects.tree_modes import FOLDER, LINK, REGULAR
 from quorepo.storage.history.files.attributes import FILE_NAME, Attributes, Values
 from quorepo.storage.history.files.conversion import Conversion
 from quorepo.storage.history.files.trees import lfs_pointer, list_tree
-from quorepo.storage.history.history_source import History, is_folder, mode_number
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
@@ -24,7 +25,6 @@ from quorepo.storage.verify.fsck_names import Name, classify_name
 
 Changed = Mapping[bytes, Entry | None]  # files by path; None: the file is gone
 
-_LINK, _REGULAR = 0o120000, (0o100644, 0o100755)
 _NAME_BYTES_MAX, _PATH_BYTES_MAX = 255, 4095  # NAME_MAX, and PATH_MAX without the NUL
 _REFUSED_NAMES = Name.DOT | Name.DOTDOT | Name.DOTGIT
 _WARNINGS_MAX = 5  # they are stored in the log
@@ -50,9 +50,9 @@ def _problem(objects: NewObjects, path: bytes, mode: int, oid: bytes) -> str:
         return f"a name in it has more than {_NAME_BYTES_MAX} bytes"
     for name in names:
         flags = classify_name(name)
-        if flags and (flags & _REFUSED_NAMES or (mode == _LINK and flags & Name.GITMODULES)):
-            return f"git refuses the name {shown(name)}" + " for a link" * (mode == _LINK)
-    if mode == _LINK and not (
+        if flags and (flags & _REFUSED_NAMES or (mode == LINK and flags & Name.GITMODULES)):
+            return f"git refuses the name {shown(name)}" + " for a link" * (mode == LINK)
+    if mode == LINK and not (
         0 < objects.size(oid) <= _PATH_BYTES_MAX and b"\0" not in objects.get(oid)[1]
     ):
         return f"the target of a symbolic link needs 1 to {_PATH_BYTES_MAX} bytes, none of them NUL"
@@ -109,21 +109,21 @@ def dirty_files(
 
 def _affected(history: History, tree: bytes, changed: Changed) -> Iterator[tuple[bytes, bytes]]:
     """Path and blob of the changed files, then of all files below a changed `.gitattributes`."""
-    yield from ((path, new[1]) for path, new in changed.items() if new and new[0] in _REGULAR)
+    yield from ((path, new[1]) for path, new in changed.items() if new and new[0] in REGULAR)
     folders = (path.removesuffix(FILE_NAME) for path in changed if path.endswith(FILE_NAME))
     listed: bytes | None = None
     for folder in sorted(folder for folder in folders if folder[-1:] in (b"", b"/")):
         entry = history.entry(tree, folder.split(b"/")[:-1])
-        if entry and is_folder(entry[0]) and (listed is None or not folder.startswith(listed)):
+        if entry and entry[0] == FOLDER and (listed is None or not folder.startswith(listed)):
             listed = folder
             below = list_tree(history, entry[1], folder[:-1], recursive=True)
-            yield from ((file.path, file.oid) for file in below if file.mode in _REGULAR)
+            yield from ((file.path, file.oid) for file in below if file.mode in REGULAR)
 
 
 def _file_at(history: History, tree: bytes | None, path: bytes) -> bytes | None:
     """Returns the blob at a path, if that is a regular file."""
     entry = history.entry(tree, path.split(b"/")) if tree else None
-    return entry[1] if entry and mode_number(entry[0]) in _REGULAR else None
+    return entry[1] if entry and entry[0] in REGULAR else None
 
 
 def _may_be_dirty(values: Values) -> bool:

@@ -13,10 +13,10 @@ import re
 from collections.abc import Sequence
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
+from quorepo.storage.git.objects.tree_modes import FILE, FOLDER, GITLINK, LINK
 from quorepo.storage.history.files.attributes import FILE_NAME, Attributes
 from quorepo.storage.history.files.conversion import Conversion
 from quorepo.storage.history.files.trees import list_tree
-from quorepo.storage.history.history_source import mode_number
 from quorepo.storage.history.lfs.lfs_jobs import names_other_server
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.lfs_pointer import Pointer, parse_pointer
@@ -28,7 +28,6 @@ from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.verify.fsck_names import Name, classify_name
 
 PATH_BYTES_MAX = 4096
-_FOLDER, _FILE, _LINK, _GITLINK = 0o040000, 0o100644, 0o120000, 0o160000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,12 +84,13 @@ class _Folder:
         self._objects = objects
         self._tree = tree
         self.entries: dict[bytes, tuple[int, bytes]] = {} if tree is None else objects.entries(tree)
+        self._stored = dict(self.entries)
         self.folders: dict[bytes, _Folder] = {}
 
     def folder(self, name: bytes, path: bytes, *, create: bool) -> _Folder | None:
         if name not in self.folders:
             mode, oid = self.entries.get(name, (0, b""))
-            if mode not in (0, _FOLDER):
+            if mode not in (0, FOLDER):
                 if create:
                     raise Rejected(f"path {shown(path)}: a part of it is a file")
                 return None
@@ -116,9 +116,11 @@ class _Folder:
         for name, folder in self.folders.items():
             self.entries.pop(name, None)
             if folder._tree is not None:
-                self.entries[name] = (_FOLDER, folder._tree)
+                self.entries[name] = (FOLDER, folder._tree)
         if not self.entries:
             return None
+        if self.entries == self._stored:  # writing it would only respell an old tool's modes
+            return self._tree
         return self._objects.add(TREE, encode_tree(self.entries))
 
 
@@ -171,11 +173,11 @@ def _changed(
         found = _find(root, path)
         if found is None:
             changed[path] = None
-        elif found[0] == _FOLDER:
+        elif found[0] == FOLDER:
             files = list_tree(objects.history, found[1], path, recursive=True)
             changed.update((file.path, (file.mode, file.oid)) for file in files)
         else:
-            changed[path] = mode_number(b"%o" % found[0]), found[1]
+            changed[path] = found
     return changed
 
 
@@ -188,7 +190,7 @@ def _converted(
     history = objects.history
     attributes, converted = Attributes(history, new), {}
     for path, (mode, oid) in files.items():
-        if mode in (_LINK, _GITLINK):
+        if mode in (LINK, GITLINK):
             continue
         values = attributes.of(path)
         if has_lfs and values.get(b"filter") == b"lfs":
@@ -201,7 +203,7 @@ def _converted(
         if (conversion := Conversion.of(values)) == Conversion():
             continue
         was = history.entry(old, path.split(b"/")) if conversion.is_auto else None
-        is_file = was is not None and mode_number(was[0]) not in (_FOLDER, _GITLINK)
+        is_file = was is not None and was[0] not in (FOLDER, GITLINK)
         before = history.blob(was[1]) if was and is_file else b""
         try:
             content = conversion.to_repository(history.blob(oid), before)
@@ -227,9 +229,9 @@ def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
         _check_move(root, source, action.path)
         _remove(root, source)
 
-    mode, oid = found or (_FILE, b"")
+    mode, oid = found or (FILE, b"")
     _check_edit(action, source, mode)
-    if action.mode == _GITLINK:
+    if action.mode == GITLINK:
         oid = submodule_commit(objects, action.path, action.content or b"")
     elif action.content is not None:
         oid = objects.add(BLOB, action.content)
@@ -253,15 +255,15 @@ def _check_edit(action: Action, source: bytes, mode: int) -> None:
     if action.content is None and not action.mode:
         return
 
-    if mode == _FOLDER:
+    if mode == FOLDER:
         raise Rejected(f"path {shown(source)} is a folder")
-    if mode == _GITLINK and action.mode != _GITLINK:
+    if mode == GITLINK and action.mode != GITLINK:
         raise Rejected(
             f"path {shown(source)} is a submodule",
             next_step="mode 160000 with a commit id as the content sets its commit",
             needs_field="mode",
         )
-    if mode == _LINK and not action.mode:
+    if mode == LINK and not action.mode:
         raise Rejected(
             f"path {shown(source)} is a symbolic link, and the content would become its target",
             next_step="write to the file that it points to, or give a mode: 100644 (--mode file) "
@@ -292,7 +294,7 @@ def _find(root: _Folder, path: bytes) -> tuple[int, bytes] | None:
     assert folder is not None
     if name in folder.folders:
         oid = folder.folders[name].write()
-        return None if oid is None else (_FOLDER, oid)
+        return None if oid is None else (FOLDER, oid)
     return folder.entries.get(name)
 
 

@@ -12,9 +12,10 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.diff.changed_paths import Change, Side
 from quorepo.storage.history.diff.similarity import SCORE_MAX, Similarity
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.read_budget import TooMuchWork
 
@@ -271,7 +272,7 @@ class _Search:
             return []
         sure, unsure = folders[folder]
         entry = self._history.entry(self._tree, folder.split(b"/")) if folder else None
-        if not folder or (entry is not None and is_folder(entry[0])):
+        if not folder or (entry is not None and entry[0] == FOLDER):
             return []
         (first, most), (_, second) = [*sure.most_common(2), (b"", 0), (b"", 0)][:2]
         if most > second + sum(unsure.values()):

@@ -14,6 +14,7 @@ from dulwich.objects import parse_tree
 
 from quorepo.storage.errors import NotFound, Rejected
 from quorepo.storage.git.objects.pack_entries import deflate, encode_header
+from quorepo.storage.git.objects.tree_modes import canonical_mode
 from quorepo.storage.git.tables.commit_graph import Commit, parse_commit
 from quorepo.storage.history.diff.changed_paths import Change, changed_paths
 from quorepo.storage.history.history_source import History
@@ -24,7 +25,6 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import charge, is_on_event_loop
 
-_FOLDER, _TYPE_BITS = 0o040000, 0o170000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for queries
 # What one operation remembers, because each commit of a rebase asks for the same several times.
 _COMMITS_CACHED_MAX = 4096
@@ -146,17 +146,20 @@ class NewObjects:
         """
         if tree is None:
             return EditedTree({})
-        return self._edited.pop(tree) if tree in self._edited else EditedTree(self.entries(tree))
+        if tree in self._edited:
+            return self._edited.pop(tree)
+        return EditedTree(self.entries(tree), tree)
 
     def add_tree(self, edited: EditedTree) -> bytes:
         """Adds a tree and returns its id. The caller must not use `edited` afterwards."""
-        tree = self.add(TREE, edited.content())
+        # Writing an unchanged tree would only respell an old tool's modes.
+        tree = edited.oid or self.add(TREE, edited.content())
         if _weight(edited) <= self._edited.maxsize:
             self._edited[tree] = edited
         return tree
 
     def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
-        """Returns a tree's entries as a map from name to (mode, raw id).
+        """Returns a tree's entries as a map from name to (canonical mode, raw id).
 
         Raises NotFound, or Rejected for a malformed tree.
         """
@@ -170,7 +173,7 @@ class NewObjects:
 
         try:
             return {
-                name: (_FOLDER if mode & _TYPE_BITS == _FOLDER else mode, unhexlify(oid))
+                name: (canonical_mode(mode), unhexlify(oid))
                 for name, mode, oid in parse_tree(content, self._packs.object_format.hash_bytes)
             }
         except (ObjectFormatException, ValueError) as error:  # relaxed fsck settings admit it

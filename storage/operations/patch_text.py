@@ -17,11 +17,11 @@ import string
 from collections.abc import Iterator
 
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.git.objects.tree_modes import MODE_OF
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.text_files import UndecodableText, as_utf8, bom_encoding
 
-_MODES = {b"%o" % mode: mode for mode in (0o100644, 0o100755, 0o120000, 0o160000)}
-_PERMISSIONS = re.compile(rb"100[0-7]{3}")
+_MODE = re.compile(rb"100[0-7]{3}|120000|160000")
 _NO_FILE = b"/dev/null"
 _HEADER = re.compile(
     rb"(old mode|new mode|deleted file mode|new file mode|(?:rename|copy) (?:from|to|old|new)|index"
@@ -332,11 +332,9 @@ def _unquoted(name: bytes) -> bytes:
 
 
 def _mode(file: FilePatch, digits: bytes | None) -> int:
-    if digits and _PERMISSIONS.fullmatch(digits):  # git keeps only whether the owner may execute
-        return 0o100755 if int(digits, 8) & 0o100 else 0o100644
-    if digits and digits not in _MODES:
+    if digits and not _MODE.fullmatch(digits):
         raise _corrupt(file.path, f"mode {shown(digits)} is none of 100644, 100755, 120000, 160000")
-    return _MODES[digits] if digits else 0
+    return MODE_OF[digits] if digits else 0
 
 
 def _read_content(lines: _Lines, file: FilePatch) -> None:

@@ -17,7 +17,7 @@ from dulwich.errors import ApplyDeltaError
 from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
-from quorepo.storage.history.history_source import mode_number
+from quorepo.storage.git.objects.tree_modes import FILE, FOLDER, GITLINK, TYPE_BITS
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.conflicts import first_warnings
@@ -42,7 +42,6 @@ from quorepo.storage.operations.rewriting import rewritten
 from quorepo.storage.packs.pack_set import apply_delta_bytes, delta_sizes
 from quorepo.storage.packs.packfile import BLOB, TREE
 
-_FOLDER, _GITLINK, _TYPE = 0o040000, 0o160000, 0o170000
 _SUBMODULE = re.compile(rb"Subproject commit (.*?)(?:-dirty)?\n")
 _LINE = re.compile(rb".*\n|.+")
 _COMPARED_LINES_MAX = 100_000_000  # in the search for hunks that have moved: some seconds
@@ -190,7 +189,7 @@ class _Patcher:
                     raise _misfit(file, "the patch also deletes or renames it")
                 old = written.get(file.path, old)
                 if old is None and file.may_be_new:
-                    file.kind, file.mode = "create", 0o100644
+                    file.kind, file.mode = "create", FILE
             elif file.kind != "delete" and (
                 file.path in written or (file.path not in leaving and self._entry(file.path))
             ):
@@ -203,9 +202,7 @@ class _Patcher:
 
     def _entry(self, path: bytes) -> Entry | None:
         found = self._objects.history.entry(self.tree, path.split(b"/"))
-        if found is None or mode_number(found[0]) == _FOLDER:
-            return None
-        return mode_number(found[0]), found[1]
+        return found if found and found[0] != FOLDER else None
 
     def _patched(self, file: FilePatch, old: Entry | None) -> Entry | None:
         """Applies one file's patch to its `old` entry. Returns the new one; None if deleted."""
@@ -230,7 +227,7 @@ class _Patcher:
             if content:
                 raise _misfit(file, "it has more content than the patch deletes")
             return None
-        if mode == _GITLINK:
+        if mode == GITLINK:
             found = _SUBMODULE.fullmatch(content)
             return mode, submodule_commit(self._objects, file.path, found[1] if found else b"")
 
@@ -252,7 +249,7 @@ class _Patcher:
     def _content(self, entry: Entry | None) -> bytes:
         if entry is None:
             return b""
-        if entry[0] == _GITLINK:
+        if entry[0] == GITLINK:
             return b"Subproject commit %b\n" % entry[1].hex().encode()
         self._spend(self._objects.size(entry[1]))
         return self._objects.get(entry[1])[1]
@@ -387,7 +384,7 @@ def _places(hunk: Hunk, last: int) -> Iterator[int]:
 def _new_mode(file: FilePatch, old_mode: int) -> int:
     """Returns a file's mode after its patch. Raises Rejected if that names another type of file."""
     mode = file.mode or old_mode
-    if any((stated ^ old_mode) & _TYPE for stated in (mode, file.old_mode or mode)):
+    if any((stated ^ old_mode) & TYPE_BITS for stated in (mode, file.old_mode or mode)):
         raise _misfit(file, f"its mode is {old_mode:o}, which is another kind of file")
     return mode
 

@@ -10,7 +10,8 @@ import re
 import unicodedata
 from collections.abc import Iterator
 
-from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree, is_folder
+from quorepo.storage.git.objects.tree_modes import FOLDER
+from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.text.letter_case import characters
 
@@ -40,9 +41,9 @@ def unportable_paths(history: History, old: bytes | None, new: bytes) -> list[st
             if count <= _WARNINGS_MAX:
                 warnings.append(warning)
         for name in reversed(changed):
-            if is_folder(after[name][0]):
+            if after[name][0] == FOLDER:
                 was = before.get(name)
-                below = was[1] if was and is_folder(was[0]) else None
+                below = was[1] if was and was[0] == FOLDER else None
                 pending.append((prefix + name + b"/", below, after[name][1]))
     if count > _WARNINGS_MAX:
         warnings.append(f"{count - _WARNINGS_MAX} more paths fail on macOS or Windows")

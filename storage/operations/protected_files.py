@@ -13,21 +13,20 @@ from typing import Final
 from msgspec import Struct
 
 from quorepo.storage.errors import Rejected
-from quorepo.storage.git.objects.tree_deltas import Entry
-from quorepo.storage.git.objects.tree_entries import TreeEntries, version_kind
+from quorepo.storage.git.objects.tree_entries import CanonicalEntry, TreeEntries, canonical_entries
+from quorepo.storage.git.objects.tree_modes import EXECUTABLE, FILE, FOLDER, REGULAR
 from quorepo.storage.git.tables.commit_reader import CommitReader
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs.file_versions import Conflict, File, FileVersions, Version
 from quorepo.storage.history.rules.rule_jobs import NewPack, new_commits, open_with_new
 from quorepo.storage.operations.file_patterns import FilePatterns, Kind
 from quorepo.storage.operations.line_merges import merge_lines
-from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.workers.jobs import Job, JobContext
 
 _ENTRIES_MAX: Final = 1_000_000  # of one comparison; a few trees can repeat to billions of paths
 _MERGED_BYTES_MAX: Final = 1024**2
 _PATH_BYTES_MAX: Final = 200  # the end of a path that a refusal shows
-_KINDS: Final[dict[int, Kind]] = {TREE: "folder", BLOB: "file"}
+_KINDS: Final[dict[int, Kind]] = {FOLDER: "folder", FILE: "file", EXECUTABLE: "file"}
 
 
 class RefMove(Struct):
@@ -151,20 +150,22 @@ class _Search:
                 elif place.is_protected:
                     yield prefix + name, own
 
-    def _compared(self, tree: bytes | None, base: bytes | None) -> tuple[set[Entry], set[Entry]]:
+    def _compared(
+        self, tree: bytes | None, base: bytes | None
+    ) -> tuple[set[CanonicalEntry], set[CanonicalEntry]]:
         """Returns the entries that only `tree` has, and those that only `base` has."""
         if tree == base:
             return set(), set()
         empty = None, self._history.empty_tree
         if tree and base and tree not in empty and base not in empty:
-            return self._trees.difference(tree, base)
+            return self._trees.changes(tree, base)
         own, other = (self._trees.read(x) if x and x not in empty else () for x in (tree, base))
-        return set(own), set(other)
+        return canonical_entries(own), canonical_entries(other)
 
     def _merge_files(self, base: File, ours: File, theirs: File) -> File | Conflict:
         """Merges by lines. It ignores `.gitattributes`, which the pusher may control."""
         files = base, ours, theirs
-        if any(version_kind(mode) != BLOB for mode, _ in files):
+        if any(mode not in REGULAR for mode, _ in files):
             return Conflict.CONFLICT
 
         mode = theirs[0] if ours[0] == base[0] else ours[0]
@@ -193,16 +194,16 @@ class _Search:
 
 
 def _paired(
-    added: set[Entry], removed: set[Entry]
+    added: set[CanonicalEntry], removed: set[CanonicalEntry]
 ) -> Iterator[tuple[bytes, Kind, Version, Version]]:
     """Yields the name, the kind, and the new and the old version of each differing entry.
 
     A folder and a file of one name are two entries. A file that becomes a link, or the reverse,
     counts as a link.
     """
-    before = {(name, is_folder(mode)): (mode, oid) for mode, name, oid in removed}
+    before = {(name, mode == FOLDER): (mode, oid) for mode, name, oid in removed}
     for mode, name, oid in sorted(added):
-        other = before.pop((name, is_folder(mode)), None)
+        other = before.pop((name, mode == FOLDER), None)
         kind = _kind(mode) if other is None or _kind(other[0]) == _kind(mode) else "link"
         yield name, kind, (mode, oid), other
 
@@ -210,5 +211,5 @@ def _paired(
         yield name, _kind(other[0]), None, other
 
 
-def _kind(mode: bytes) -> Kind:
-    return _KINDS.get(version_kind(mode), "link")
+def _kind(mode: int) -> Kind:
+    return _KINDS.get(mode, "link")

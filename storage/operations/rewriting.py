@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
-
-_FOLDER = 0o040000
 
 
 def rewritten(
@@ -41,7 +40,7 @@ def rewritten(
             if is_file and now and name not in edits[above]:
                 in_the_way.append(folder[:-1])
             if now:
-                trees[above].put(name, (_FOLDER, objects.add_tree(now)))
+                trees[above].put(name, (FOLDER, objects.add_tree(now)))
             elif not is_file:
                 trees[above].put(name, None)
 

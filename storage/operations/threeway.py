@@ -11,9 +11,9 @@ import functools
 from collections.abc import Mapping, Sequence
 
 from quorepo.storage.errors import InvalidArgument, Rejected
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.diff.changed_paths import Side
 from quorepo.storage.history.files.attributes import Attributes
-from quorepo.storage.history.history_source import is_folder
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
 from quorepo.storage.operations.conflicts import (
@@ -129,7 +129,7 @@ class ThreeWay:
             entry, names = self._objects.history.entry, path.split(b"/")
             own = entry(ours, names)
             # If both sides have moved the file, the ancestor still decides at its next path.
-            return own is not None and not is_folder(own[0]) and own == entry(theirs, names)
+            return own is not None and own[0] != FOLDER and own == entry(theirs, names)
 
         return [edit for edit in self._carried_in_bases if not agree(edit.new)]
 

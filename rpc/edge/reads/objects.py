@@ -13,7 +13,7 @@ from dulwich.objects import parse_tree
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
-from quorepo.storage.history.history_source import History, is_folder, mode_number
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.text.commit_text import CommitText, commit_text
 from quorepo.storage.history.text.excerpts import ShortCommit
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
@@ -84,9 +84,9 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
         MalformedObject
     """
     components = _components(path)
-    mode, oid = b"40000", root
+    mode, oid = TREE_MODE, root
     for depth, component in enumerate(components):
-        if not is_folder(mode):
+        if mode != TREE_MODE:
             folder = _shown(b"/".join(components[:depth]))
             message = f"path {_shown(path)} does not exist: {folder} is no folder"
             raise NotFound(message, missing="path")
@@ -95,9 +95,7 @@ def entry_at(history: History, root: bytes, path: bytes) -> Entry:
             _check_tree(history, oid)
             raise NotFound(f"path {_shown(path)} does not exist", missing="path")
         mode, oid = found
-    return Entry(
-        components[-1] if components else b"", b"/".join(components), mode_number(mode), oid
-    )
+    return Entry(components[-1] if components else b"", b"/".join(components), mode, oid)
 
 
 def blob_size(history: History, view: RepositoryView, oid: bytes) -> int:

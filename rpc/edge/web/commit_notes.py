@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.git.objects.tree_modes import FOLDER, REGULAR
 from quorepo.storage.history import revisions
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.packfile import COMMIT
 
 NOTES_REF = b"refs/notes/commits"
@@ -52,12 +53,12 @@ def _files(history: History, tree: bytes, name: bytes) -> Iterator[tuple[bytes, 
     """Yields the path and id of each file whose path, without its slashes, is `name`."""
     folder = b""
     while name:
-        mode, oid = history.child(tree, name) or (b"", b"")
-        if mode.startswith(b"100"):
+        mode, oid = history.child(tree, name) or (0, b"")
+        if mode in REGULAR:
             yield folder + name, oid
 
-        mode, tree = history.child(tree, name[:2]) or (b"", b"")
-        if not (mode and is_folder(mode)):
+        mode, tree = history.child(tree, name[:2]) or (0, b"")
+        if mode != FOLDER:
             return
         folder += name[:2] + b"/"
         name = name[2:]

@@ -19,7 +19,7 @@ from quorepo.rpc.edge.web.locations import LINK_MODE, LocationResolver, TreeLoca
 from quorepo.rpc.edge.web.page import RepositoryPage, Route
 from quorepo.rpc.edge.web.ref_choices import ref_choices
 from quorepo.rpc.edge.web.submodules import submodules
-from quorepo.storage.history.history_source import History, mode_number
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.queries import FolderPage, PageOfFolder
 from quorepo.storage.markup.readmes import readme_names
 from quorepo.storage.packs.packfile import BLOB, TREE
@@ -112,11 +112,11 @@ class FolderPages:
 
 def _listing(history: History, location: TreeLocation, found: FolderPage) -> _Listing:
     """Returns the rows for a page of a folder's entries, and the folder's README."""
-    modes = [mode_number(mode) for _, mode, _ in found.entries]
+    modes = [mode for _, mode, _ in found.entries]
     modules = submodules(history, location.page, location.root) if GITLINK_MODE in modes else {}
     tree_url, blob_url = location.url("tree"), location.url("blob")
     rows = []
-    for (name, _, oid), mode in zip(found.entries, modes, strict=True):
+    for name, mode, oid in found.entries:
         end = "/" + quote_from_bytes(name)
         if mode == GITLINK_MODE:
             module = modules.get(posixpath.join(location.entry.path, name))

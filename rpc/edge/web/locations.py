@@ -13,7 +13,8 @@ from quorepo.rpc.edge.reads.visible_commits import CommitAndPath, VisibleCommits
 from quorepo.rpc.edge.web.page import RepositoryPage
 from quorepo.rpc.edge.web.submodules import Submodule, submodules
 from quorepo.storage.errors import NotFound
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.git.objects.tree_modes import FOLDER
+from quorepo.storage.history.history_source import History
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.packfile import BLOB, TREE
 
@@ -107,7 +108,7 @@ class TreeLocation:
         while depth < len(names) and (found := history.child(tree, names[depth])):
             mode, tree = found
             depth += 1
-            if not is_folder(mode):
+            if mode != FOLDER:
                 break
         return self.at(history, b"/".join(names[:depth])), b"/".join(names[depth:])
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from quorepo.rpc.edge.web.page import RepositoryPage
+from quorepo.storage.git.objects.tree_modes import REGULAR
 from quorepo.storage.history.history_source import History
 from quorepo.storage.verify.fsck_blobs import ConfigSyntaxError, parse_config
 
@@ -33,8 +34,8 @@ class Submodule(NamedTuple):
 
 def submodules(history: History, page: RepositoryPage, root: bytes) -> dict[bytes, Submodule]:
     """Returns the submodules of a commit's tree that a browser can reach, by their paths."""
-    mode, oid = history.child(root, b".gitmodules") or (b"", b"")
-    if not mode.startswith(b"100") or (size := history.size(oid)) > _MODULES_BYTES_MAX:
+    mode, oid = history.child(root, b".gitmodules") or (0, b"")
+    if mode not in REGULAR or (size := history.size(oid)) > _MODULES_BYTES_MAX:
         return {}
     history.spend(size // 100)
     settings: dict[bytes, bytes] = {}

@@ -9,12 +9,13 @@ from bisect import bisect_right
 from collections.abc import Collection, Sequence
 
 from quorepo.storage.git.objects.tree_deltas import Entry, TreeEnds, ends_of
-from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import KIND_OF, LINK, MODE_OF, ModeAndId
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT
 
 _LAST_MAX = 200  # trees; one commit's tree is usually compared again for its neighbor
 
+CanonicalEntry = tuple[int, bytes, bytes]  # mode, name and id
 Replaced = dict[bytes, list[tuple[int, bytes]]]  # by name: (`version_kind`, object id)
 
 _MODES = (b"100644", b"40000", b"100755", b"120000")  # of today's git; others are read in full
@@ -33,10 +34,10 @@ def version_kind(mode: bytes) -> int:
     """Returns the object type for a tree entry's mode, or 0 for a symbolic link, so that a file
     that replaces a link does not count as a new version of it.
     """
-    return 0 if mode == b"120000" else KIND_OF[mode]
+    return 0 if MODE_OF[mode] == LINK else KIND_OF[mode]
 
 
-def named_entry(content: bytes, name: bytes, hash_bytes: int) -> tuple[bytes, bytes] | None:
+def named_entry(content: bytes, name: bytes, hash_bytes: int) -> ModeAndId | None:
     """Searches a tree's bytes for a name, and returns the entry's (mode, raw id). None does not
     prove absence: a match that may be part of an id or of a longer name gives None too."""
     wanted = b" " + name + b"\0"
@@ -55,7 +56,7 @@ def named_entry(content: bytes, name: bytes, hash_bytes: int) -> tuple[bytes, by
         if previous < 0 or content[previous] or _MODE_END.search(content, previous, begin):
             return None
     start = position + len(wanted)
-    return mode, content[start : start + hash_bytes]
+    return MODE_OF[mode], content[start : start + hash_bytes]
 
 
 class TreeEntries:
@@ -129,7 +130,8 @@ class TreeEntries:
         return None
 
     def difference(self, tree: bytes, base: bytes) -> tuple[set[Entry], set[Entry]]:
-        """Returns the entries that only `tree` has, and those that only `base` has."""
+        """Returns the entries that only `tree` has, and those that only `base` has, as they are
+        written. That suits a search for new objects; `changes` says what a user has changed."""
         content, old = self._content(tree), self._content(base)
         ends = self._ends_of(base, old)
         if ends is None:
@@ -155,6 +157,11 @@ class TreeEntries:
         before = self._findall(old[ends[head - 1] if head else 0 : ends[tail - 1] if tail else 0])
         return set(own).difference(before), set(before).difference(own)
 
+    def changes(self, tree: bytes, base: bytes) -> tuple[set[CanonicalEntry], set[CanonicalEntry]]:
+        """Returns what `difference` does, but by canonical modes."""
+        own, other = map(canonical_entries, self.difference(tree, base))
+        return own - other, other - own
+
     def _all_compared(self, content: bytes, old: bytes) -> tuple[set[Entry], set[Entry]]:
         own, before = set(self._findall(content)), set(self._findall(old))
         return own - before, before - own
@@ -171,6 +178,11 @@ class TreeEntries:
                 return None
             self._ends.keep(tree, ends)
         return ends
+
+
+def canonical_entries(entries: Collection[Entry]) -> set[CanonicalEntry]:
+    """Returns entries with their canonical modes."""
+    return {(MODE_OF[mode], name, oid) for mode, name, oid in entries}
 
 
 def _replace(replaced: Replaced, mode: bytes, name: bytes, oid: bytes) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct, field
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import FOLDER, GITLINK, LINK
 from quorepo.storage.history.archives.archive_lfs import LfsContent, LfsContents
 from quorepo.storage.history.archives.commit_names import Refs
 from quorepo.storage.history.archives.substitution import Substitution
@@ -16,9 +16,7 @@ from quorepo.storage.history.files.conversion import CONVERSION_ATTRIBUTES, Conv
 from quorepo.storage.history.files.trees import Listed, list_tree
 from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History
 from quorepo.storage.lfs_pointer import parse_pointer
-from quorepo.storage.packs.packfile import BLOB, TREE
 
-_FOLDER, _LINK = 0o040000, 0o120000
 _ATTRIBUTES = CONVERSION_ATTRIBUTES | {b"export-ignore", b"export-subst", b"filter"}
 _HEADER_BYTES = 512
 _BYTES_PER_STEP = 4096
@@ -45,11 +43,11 @@ def may_substitute(history: History, tree: bytes) -> bool:
     while pending:
         entries = history.tree(pending.pop())
         history.spend(1 + len(entries) // ENTRIES_PER_STEP)
-        folders = {oid for mode, oid in entries.values() if KIND_OF[mode] == TREE} - seen
+        folders = {oid for mode, oid in entries.values() if mode == FOLDER} - seen
         seen |= folders
         pending += folders
 
-        if (found := entries.get(FILE_NAME)) and KIND_OF[found[0]] == BLOB:
+        if (found := entries.get(FILE_NAME)) and found[0] not in (FOLDER, GITLINK):
             history.spend(history.size(found[1]) // _BYTES_PER_STEP)
             if b"export-subst" in history.blob(found[1]):
                 return True
@@ -101,7 +99,7 @@ class ArchiveFiles:
             path, is_blob = self._folder + entry.path, entry.is_blob
             values = attributes.of(path, is_of_folder=not is_blob) if attributes else {}
             is_ignored = values.get(b"export-ignore") is True
-            if entry.mode != _FOLDER:
+            if entry.mode != FOLDER:
                 while waiting:
                     yield waiting.pop(0), b""
                 if not is_ignored:
@@ -114,15 +112,10 @@ class ArchiveFiles:
     def _content(self, entry: Listed, values: Values) -> bytes | LfsContent:
         content = self._history.blob(entry.oid)
         is_filtered = self._attributes is None or values.get(b"filter") == b"lfs"
-        if (
-            self._lfs
-            and is_filtered
-            and entry.mode != _LINK
-            and (pointer := parse_pointer(content))
-        ):
+        if self._lfs and is_filtered and entry.mode != LINK and (pointer := parse_pointer(content)):
             self._count(pointer.size)
             return self._lfs.of(pointer, self._folder + entry.path)
-        is_converted = bool(values) and entry.mode != _LINK
+        is_converted = bool(values) and entry.mode != LINK
         if is_converted:
             if values != self._last_values:
                 self._last_values, self._conversion = values, Conversion.of(values)

@@ -11,8 +11,9 @@ import re
 import textwrap
 from collections.abc import Callable
 
+from quorepo.storage.git.objects.tree_modes import REGULAR
 from quorepo.storage.history.archives.commit_names import Refs, abbreviated, decorations, describe
-from quorepo.storage.history.history_source import History, mode_number
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.text.commit_fields import fields_of, trailers
 
 _FORMAT = re.compile(rb"\$Format:([^$]*)\$")
@@ -132,7 +133,7 @@ class Substitution:
         history, commit = self._history, self._commit
         tree = history.root_of(commit)[1]
         entry = history.named(tree, b".mailmap")
-        is_file = entry is not None and mode_number(entry[0]) in (0o100644, 0o100755)
+        is_file = entry is not None and entry[0] in REGULAR
         fields = fields_of(
             history.read(commit)[1], history.blob(entry[1]) if entry and is_file else b""
         )

@@ -15,10 +15,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from quorepo.storage.git.objects.tree_modes import TYPE_BITS
 from quorepo.storage.history.blame.similar_lines import similar_lines
 from quorepo.storage.history.blame.versions import Versions
 from quorepo.storage.history.diff.renames import RenameOptions, find_source
-from quorepo.storage.history.history_source import History, Hunk, mode_number
+from quorepo.storage.history.history_source import History, Hunk
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 # Lines that may descend from one line across an ignored commit. Merging them costs the square.
@@ -152,7 +153,7 @@ class BlamedLines(Struct, frozen=True):
 class _Origin(NamedTuple):
     commit: bytes
     path: bytes
-    mode: bytes
+    mode: int
     blob: bytes
 
 
@@ -409,7 +410,7 @@ class _Work:
 
     def _same_path(self, origin: _Origin, parent: bytes) -> _Origin | None:
         entry = self._versions.at(parent, origin.path)
-        if entry is None or _type_of(entry[0]) != _type_of(origin.mode):
+        if entry is None or (entry[0] ^ origin.mode) & TYPE_BITS:
             return None
         return _Origin(parent, origin.path, *entry)
 
@@ -419,15 +420,10 @@ class _Work:
         side = find_source(self._history, old, new, origin.path, options)
         if side is None:
             return None
-        return _Origin(parent, side.path, b"%o" % side.mode, side.oid)
+        return _Origin(parent, side.path, side.mode, side.oid)
 
     def _is_small(self, origin: _Origin) -> bool:
         size = self._sizes.get(origin.blob)
         if size is None:
             size = self._sizes[origin.blob] = self._history.objects.object_size(origin.blob)
         return size <= self._bytes_max
-
-
-def _type_of(mode: bytes) -> bytes:
-    number = mode_number(mode)
-    return b"file" if number & 0o170000 == 0o100000 else b"%o" % number

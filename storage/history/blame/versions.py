@@ -6,6 +6,7 @@ table.
 
 from __future__ import annotations
 
+from quorepo.storage.git.objects.tree_modes import ModeAndId
 from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.first_parents import (
@@ -27,7 +28,7 @@ class Versions:
         self._history = history
         self._lines = first_parent_walkers(history, only_closed=True)
 
-    def at(self, commit: bytes, path: bytes) -> tuple[bytes, bytes] | None:
+    def at(self, commit: bytes, path: bytes) -> ModeAndId | None:
         """Returns (mode, id) of the entry at a path in a commit, or None."""
         return self._history.uncached_entry(self._history.commit(commit).tree, path)
 

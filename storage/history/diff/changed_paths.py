@@ -11,11 +11,11 @@ from operator import itemgetter
 
 from msgspec import Struct
 
-from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree, mode_number
+from quorepo.storage.git.objects.tree_modes import FOLDER, ModeAndId
+from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, Tree
 
 CHANGES_PER_STEP = 10  # of a budget
 _COMPARED_BYTES = 40  # of each name in the lists of differing names
-_FOLDER = 0o040000
 
 
 class Side(Struct, frozen=True, gc=False):
@@ -134,11 +134,8 @@ def _differing_names(before: Tree, after: Tree, *, with_added: bool) -> list[byt
     return names
 
 
-def _file_or_folder(
-    path: bytes, entry: tuple[bytes, bytes] | None
-) -> tuple[Side | None, bytes | None]:
+def _file_or_folder(path: bytes, entry: ModeAndId | None) -> tuple[Side | None, bytes | None]:
     """Returns (side, None) for a file's entry, (None, tree id) for a folder's; else two Nones."""
     if entry is None:
         return None, None
-    mode = mode_number(entry[0])
-    return (None, entry[1]) if mode == _FOLDER else (Side(path, mode, entry[1]), None)
+    return (None, entry[1]) if entry[0] == FOLDER else (Side(path, *entry), None)

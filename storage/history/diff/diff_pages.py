@@ -8,13 +8,14 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.diff.changed_paths import Change, Side, changed_paths
 from quorepo.storage.history.diff.charsets import as_utf8, readable_charset
 from quorepo.storage.history.diff.long_lines import counterparts, shortened
 from quorepo.storage.history.diff.patches import FilePatch, content_of, file_patch, patch_as_text
 from quorepo.storage.history.diff.renames import RenameOptions, find_renames
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History, UnstoredTree, is_folder
+from quorepo.storage.history.history_source import History, UnstoredTree
 from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 
 _LISTED_MAX = 3000
@@ -108,7 +109,7 @@ class PageOfDiff(Query[DiffPage]):
             if not (change.old and change.new and change.old.oid == change.new.oid):
                 file.contents = _content(history, change.old), _content(history, change.new)
             entry = history.entry(new, change.path.split(b"/"))
-            file.in_commit = entry[1] if change.new and entry and not is_folder(entry[0]) else b""
+            file.in_commit = entry[1] if change.new and entry and entry[0] != FOLDER else b""
             used = _fill(file, patch.text or b"", self.file_lines_max, self.line_bytes_max)
             history.spend(used // 10)
             left -= used

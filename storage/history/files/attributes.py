@@ -12,8 +12,9 @@ import re
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
+from quorepo.storage.git.objects.tree_modes import FOLDER, REGULAR
 from quorepo.storage.history.files.wildmatch import compile_wildcards
-from quorepo.storage.history.history_source import History, is_folder, mode_number
+from quorepo.storage.history.history_source import History
 
 # By name: True for `text`, False for `-text`, the value of `text=auto`, None for `!text`.
 Values = Mapping[bytes, bool | bytes | None]
@@ -165,7 +166,7 @@ class Attributes:
         tree, files = self._folders[folder]
         for below in reversed(unknown):
             entry = self._history.tree(tree).get(below[len(folder) : -1])
-            tree, folder = entry[1] if entry and is_folder(entry[0]) else None, below
+            tree, folder = entry[1] if entry and entry[0] == FOLDER else None, below
             if file := self._file_in(tree):
                 files = ((len(folder), file), *files)
             self._folders[folder] = tree, files
@@ -173,7 +174,7 @@ class Attributes:
 
     def _file_in(self, tree: bytes | None) -> _File | None:
         entry = self._history.tree(tree).get(FILE_NAME)
-        if entry is None or mode_number(entry[0]) not in (0o100644, 0o100755):
+        if entry is None or entry[0] not in REGULAR:
             return None
         size = self._history.size(entry[1])
         if size >= _FILE_BYTES_MAX:

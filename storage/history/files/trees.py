@@ -9,18 +9,14 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.history_source import (
     ENTRIES_PER_STEP,
     History,
     Tree,
-    is_folder,
-    mode_number,
 )
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
-from quorepo.storage.packs.packfile import TREE, new_tuple
-
-_FOLDER = 0o040000
+from quorepo.storage.packs.packfile import new_tuple
 
 
 class Listed(NamedTuple):
@@ -52,7 +48,7 @@ def list_tree(
     """
     prefix = folder + b"/" if folder else b""
     last = history.entry(tree, after.removeprefix(prefix).split(b"/")) if after else None
-    if last and is_folder(last[0]):
+    if last and last[0] == FOLDER:
         after += b"/"  # otherwise `a.c`, which precedes the folder `a`, would be listed again
 
     stack = [_level(history, tree, prefix, after)]
@@ -61,13 +57,13 @@ def list_tree(
         for files, subfolder in runs:
             for name in files:
                 mode, oid = entries[name]
-                yield new_tuple(Listed, (prefix + name, mode_number(mode), oid))
+                yield new_tuple(Listed, (prefix + name, mode, oid))
             if not subfolder:
                 continue
 
             key, oid = prefix + subfolder, entries[subfolder[:-1]][1]
             if key > after and (with_folders or not recursive):
-                yield Listed(key[:-1], _FOLDER, oid)
+                yield Listed(key[:-1], FOLDER, oid)
             if recursive and (key >= after or after.startswith(key)):
                 stack.append(_level(history, oid, key, after))
                 break
@@ -93,13 +89,13 @@ def _level(
     history.spend(1 + len(entries) // ENTRIES_PER_STEP)  # a cached folder may be listed endlessly
     history.charge_listing(entries, prefix)
 
-    files = [name for name, entry in entries.items() if KIND_OF[entry[0]] != TREE]
+    files = [name for name, entry in entries.items() if entry[0] != FOLDER]
     files.sort()
     start = bisect_right(files, after, key=prefix.__add__) if after > prefix else 0
 
     runs = []
     if len(files) < len(entries):
-        folders = [name + b"/" for name, entry in entries.items() if KIND_OF[entry[0]] == TREE]
+        folders = [name + b"/" for name, entry in entries.items() if entry[0] == FOLDER]
         for folder in sorted(folders):
             stop = bisect_right(files, folder, start)
             runs.append((files[start:stop], folder))

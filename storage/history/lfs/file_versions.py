@@ -12,7 +12,8 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.git.objects.tree_modes import FOLDER, ModeAndId
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.merge_base import merge_bases
 
 _NESTED_BASES_MAX: Final = 50
@@ -26,7 +27,7 @@ class Conflict(enum.Enum):
     CONFLICT = enum.auto()
 
 
-type File = tuple[bytes, bytes]  # mode and id
+type File = ModeAndId
 type Version = File | None  # None: there is no file at the path
 type Merged = Version | Conflict
 type MergeFiles = Callable[[File, File, File], File | Conflict]  # base, ours, theirs
@@ -46,7 +47,7 @@ class FileVersions:
     def in_commit(self, commit: bytes, path: bytes) -> Version:
         """Returns (mode, id) of the file at `path` in a commit; None if there is no file."""
         entry = self._history.entry(self._history.commit(commit).tree, path.split(b"/"))
-        return None if entry is None or is_folder(entry[0]) else entry
+        return None if entry is None or entry[0] == FOLDER else entry
 
     def merged(self, commits: Sequence[bytes], path: bytes, depth: int = 0) -> Merged:
         """Returns the version of a file in the merge of these commits; None if there are no

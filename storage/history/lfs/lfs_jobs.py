@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from quorepo.storage.git.objects.tree_entries import TreeEntries
+from quorepo.storage.git.objects.tree_modes import FOLDER, REGULAR
 from quorepo.storage.git.tables.commit_graph import Commit
 from quorepo.storage.git.tables.commit_reader import CommitReader
 from quorepo.storage.git.tables.walk import CommitRange
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.lfs.file_versions import FileVersions, Version
 from quorepo.storage.history.rules.rule_jobs import (
     NewPack,
@@ -231,8 +232,8 @@ def _plain(url: str) -> str:
 def named_server(history: History, tree: bytes) -> str:
     """Returns the URL to which `.lfsconfig` in a commit's tree sends the uploads; empty
     if to none."""
-    mode, oid = history.named(tree, b".lfsconfig") or (b"", b"")
-    if not mode.startswith(b"100") or history.size(oid) > _CONFIG_BYTES_MAX:
+    mode, oid = history.named(tree, b".lfsconfig") or (0, b"")
+    if mode not in REGULAR or history.size(oid) > _CONFIG_BYTES_MAX:
         return ""
     try:
         values = {key.lower(): value for key, value in parse_config(history.blob(oid))}
@@ -325,7 +326,7 @@ class _Files:
 
 
 def _file_or_folder(entry: Version) -> tuple[Version, bytes | None]:
-    return (None, entry[1]) if entry and is_folder(entry[0]) else (entry, None)
+    return (None, entry[1]) if entry and entry[0] == FOLDER else (entry, None)
 
 
 def _by_tip(

@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from quorepo.storage.git.objects.tree_entries import TreeEntries
+from quorepo.storage.git.objects.tree_modes import FOLDER, GITLINK
 from quorepo.storage.git.tables.pack_changes import path_hash
 from quorepo.storage.history.history_jobs import Query
-from quorepo.storage.history.history_source import History, is_folder, is_gitlink
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.first_parents import (
     FirstParents,
     first_parent_walkers,
@@ -186,7 +187,7 @@ class _Walk:
         if self._tip_tree is None:
             self._tip_tree = self._tree(self._tip)
         entry = self._history.child(self._tip_tree, name) if self._tip_tree else None
-        number = line.number(entry[1]) if entry and not is_gitlink(entry[0]) else None
+        number = line.number(entry[1]) if entry and entry[0] != GITLINK else None
         return number is not None and line.table.first(number) == rank
 
     def _compare(self, commit: bytes, names: set[bytes]) -> None:
@@ -200,7 +201,7 @@ class _Walk:
             if not names or tree is None or (base := self._tree(parent)) is None:
                 continue
             # In this order, because the last step has found where the entries of `tree` end.
-            entries = () if base == tree else self._entries.difference(base, tree)[1]
+            entries = () if base == tree else self._entries.changes(base, tree)[1]
             changed = names.intersection(entry[1] for entry in entries)
             names -= changed
             if names:
@@ -222,6 +223,6 @@ class _Walk:
             tree: bytes | None = self._history.commit(commit).tree
             for component in self._components:
                 entry = self._history.named(tree, component) if tree else None
-                tree = entry[1] if entry and is_folder(entry[0]) else None
+                tree = entry[1] if entry and entry[0] == FOLDER else None
             self._trees[commit] = tree
         return self._trees[commit]

@@ -18,10 +18,11 @@ from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
+from quorepo.storage.git.objects.tree_modes import FOLDER, GITLINK, ModeAndId
 from quorepo.storage.git.tables.pack_changes import NOTHING, closed_pack_with, path_hash
 from quorepo.storage.git.tables.walk import commits_between
 from quorepo.storage.history.diff.renames import RenameOptions, find_source
-from quorepo.storage.history.history_source import History, is_folder, is_gitlink
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log.diverging import count_between
 from quorepo.storage.history.log.first_parents import (
     FirstParents,
@@ -43,7 +44,7 @@ _ENCODING = re.compile(
 _STEPS_PER_CHANGE = 2  # of a budget: a walk skips to a change of its path, and visits it
 _AUTHOR = re.compile(rb"\nauthor (.*>)?")
 
-_Entries = list[tuple[bytes, bytes] | None]  # (mode, id) at each path
+_Entries = list[ModeAndId | None]  # at each path
 
 
 @dataclass(frozen=True)
@@ -373,7 +374,7 @@ class _Walk:
         known_in, number = self._versions.pop((oid, paths), (None, None))
         if known_in is not line:
             [entry] = self._at_paths(oid, paths)
-            number = line.number(entry[1]) if entry and not is_gitlink(entry[0]) else None
+            number = line.number(entry[1]) if entry and entry[0] != GITLINK else None
         if number is None or line.table.first(number) != rank:
             return False
 
@@ -386,10 +387,10 @@ class _Walk:
         """Returns the path in `parent` of the file that `tree` has at `path`."""
         history, before = self._history, self._history.commit(parent).tree
         was = self._look_up(before, path)
-        if was and not is_folder(was[0]):
+        if was and was[0] != FOLDER:
             return path
         now = self._look_up(tree, path)
-        if now is None or is_folder(now[0]):
+        if now is None or now[0] == FOLDER:
             return path
 
         key = "renamed", before, tree, path

@@ -88,13 +88,13 @@ def test_an_entry_found_by_its_name_is_that_entry(chosen, name) -> None:
     found = named_entry(in_order(able), name, 20)
     if found is not None:
         mode, oid = able[name]
-        assert found == (mode.encode(), oid)
+        assert found == (int(mode, 8), oid)
 
 
 def test_an_entry_is_found_among_others() -> None:
     folder = in_order({b"a": ("160000", OIDS[0]), b"lib": ("40000", OIDS[1]), b"z": Z})
-    assert named_entry(folder, b"lib", 20) == (b"40000", OIDS[1])
-    assert named_entry(folder, b"z", 20) == (b"100755", OIDS[0])
+    assert named_entry(folder, b"lib", 20) == (0o40000, OIDS[1])
+    assert named_entry(folder, b"z", 20) == (0o100755, OIDS[0])
 
 
 @pytest.mark.parametrize("name", [b"100644 b", b"x100644 b", b"x" * 30 + b"40000 b"])

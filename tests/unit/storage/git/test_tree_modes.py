@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from support.repositories.packing import git_bytes, tree
 
-from quorepo.storage.git.objects.tree_modes import KIND_OF
+from quorepo.storage.git.objects.tree_modes import KIND_OF, MODE_OF
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 
@@ -19,3 +20,14 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 def test_the_type_bits_decide(modes: tuple[str, ...], kind: int) -> None:
     for _ in range(2):  # once found out, then remembered
         assert {KIND_OF[mode.encode()] for mode in modes} == {kind}
+
+
+def test_a_mode_means_what_git_lists(tmp_path) -> None:
+    modes = ["040000", "40755", "100664", "100700", "100611", "0100644", "120777", "160755", "644"]
+    content = tree(*((mode, mode.encode(), b"\1" * 20) for mode in modes))
+    git_bytes("init", "--quiet", "--object-format=sha1", cwd=tmp_path)
+    write = "hash-object", "-w", "-t", "tree", "--literally", "--stdin"
+    oid = git_bytes(*write, cwd=tmp_path, stdin=content).decode().strip()
+
+    rows = [row.split() for row in git_bytes("ls-tree", oid, cwd=tmp_path).splitlines()]
+    assert [MODE_OF[mode.encode()] for mode in modes] == [int(row[0], 8) for row in rows]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from support.repositories.stored_histories import StoredHistory
 
-from quorepo.storage.history.history_source import is_folder
+from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.log import folder_commits
 from quorepo.storage.history.log.folder_commits import FolderCommits
 from quorepo.storage.history.log.log_walk import last_commit_for_path
@@ -22,7 +22,7 @@ def test_each_entry_gets_the_commit_of_its_own_log(tmp_path, monkeypatch, seed):
     )
     for tip in map(bytes.fromhex, stored.commits[::-7]):
         root = history.commit(tip).tree
-        folders = {name: oid for name, (mode, oid) in history.tree(root).items() if is_folder(mode)}
+        folders = {name: oid for name, (mode, oid) in history.tree(root).items() if mode == FOLDER}
         for folder, tree in {b"": root, **folders}.items():
             names = list(history.tree(tree))
             traced = FolderCommits(tip, folder, names, 1000, earlier.get(folder)).answer(history)

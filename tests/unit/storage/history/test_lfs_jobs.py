@@ -141,3 +141,12 @@ def test_a_criss_cross_merge_cannot_undo_a_change(commits):
     tips = [commits.add({"a": version, "b": b""}, newer, other) for version in (b"1", b"2")]
     found = commits.run(FindChanges([], tips, [newer, other], [b"a"]))
     assert [one.first for one in found] == [[], [b"a"]]
+
+
+def test_another_spelling_of_a_mode_does_not_change_a_locked_file(commits):
+    first = commits.add({"art/a": ("100664", b"a")})
+    usual = commits.add({"art/a": b"a"}, first)
+    program = commits.add({"art/a": ("100775", b"a")}, first)
+    changed = commits.run(FindChanges([], [usual, program], [first], [b"art/a"]))
+    discarded = commits.run(FindDiscarded([], [(usual, first), (program, first)], [b"art/a"]))
+    assert [one.count for one in changed] == [one.count for one in discarded] == [0, 1]

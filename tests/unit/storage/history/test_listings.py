@@ -67,7 +67,7 @@ def test_a_listing_continues_after_any_path_as_git_lists(stored, flags):
 
 
 def test_an_unsorted_tree_is_listed_in_the_order_of_git(tmp_path, monkeypatch):
-    file, folder = (b"100644", bytes(20)), (b"40000", b"\1" * 20)
+    file, folder = (0o100644, bytes(20)), (0o40000, b"\1" * 20)
     trees = {b"root": {b"b": file, b"a": folder, b"a0": file, b"a.c": file, b"a-": folder}}
     history = History(PackStore(tmp_path).packs)
     monkeypatch.setattr(history, "tree", lambda oid: trees.get(oid, {b"x": file}))

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from dulwich.objects import ShaFile
+from dulwich.repo import Repo
 from support.repositories import stored_histories
 from support.repositories.packing import PackStore
 from support.repositories.thresholds import set_thresholds
@@ -28,10 +30,13 @@ from quorepo.storage.history.log.log_walk import LogQuery, commits_of, count_com
 from quorepo.storage.history.log.merge_base import containing, merge_bases
 from quorepo.storage.history.queries import Log
 from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import TREE
 from quorepo.storage.packs.read_budget import TooMuchWork
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 FILES = ["top", "a/f", "a/g", "b/f", "b/g", "c/d/f", "c/d/g", "c/h"]
 START = 1_700_000_000
+LENIENT = FsckPolicy({"zeroPaddedFilemode": "ignore"})
 
 
 def put(path, text, mode=644):
@@ -84,17 +89,48 @@ def awkward_history(chance, count):
     return commits
 
 
-def stored(folder, commits, pack_ends=(), object_format="sha1", tables=True):
+def respell(git_dir, count):
+    """Rewrites all commits with some modes as old tools wrote them.
+
+    As in git, the root tree is written for each commit, and another tree only if a file changed.
+    """
+    new_ids = {}
+    odd = {0o040000: b"040000", 0o100644: b"100664", 0o100755: b"100775"}
+
+    def rewritten(oid, seed):
+        chance, content = random.Random(seed), b""
+        for name, mode, entry in repository[oid].iteritems():
+            spelling = odd[mode] if chance.random() < 0.3 else b"%o" % mode
+            below = rewritten(entry, entry) if mode == 0o040000 else entry
+            content += b"%b %b\0%b" % (spelling, name, bytes.fromhex(below.decode()))
+        tree = ShaFile.from_raw_string(TREE, content)
+        repository.object_store.add_object(tree)
+        return tree.id
+
+    with Repo(str(git_dir)) as repository:
+        for ref in (b"refs/heads/b%d" % number for number in range(1, count + 1)):
+            made = repository[ref]
+            old_id = made.id
+            made.tree = rewritten(made.tree, ref)
+            made.parents = [new_ids[parent] for parent in made.parents]
+            repository.object_store.add_object(made)
+            repository.refs[ref] = new_ids[old_id] = made.id
+
+
+def stored(folder, commits, pack_ends=(), object_format="sha1", tables=True, has_odd_modes=False):
     """Stores commits in git, and in packs that end at these numbers and at the last commit."""
     stream = "".join(commits).encode()
     with mock.patch.object(stored_histories, "moving_history", return_value=stream):
         source = stored_histories.StoredHistory(folder, 0, 0, object_format)
+    if has_odd_modes:
+        respell(source.git_dir, len(commits))
     ids = source.lines("rev-parse", *(f"b{n + 1}" for n in range(len(commits))))
 
     store = PackStore(folder / "parts", source.store.object_format)
     for start, end in itertools.pairwise([0, *pack_ends, len(ids)]):
         wanted = "\n".join([*ids[start:end], *(f"^{one}" for one in ids[:start]), ""])
-        store.add(source.git("pack-objects", "--revs", "--stdout", "-q", stdin=wanted.encode()))
+        pack = source.git("pack-objects", "--revs", "--stdout", "-q", stdin=wanted.encode())
+        store.add(pack, fsck=LENIENT)
     for pack in store.packs.packs if tables else ():
         pack_changes_build.write_pack_changes(store.packs, pack)
 
@@ -115,7 +151,14 @@ def _small_packs_have_tables():
 
 @pytest.fixture(
     scope="module",
-    params=["one pack", "three packs", "no tables", "equal hashes", "sha256, older tables"],
+    params=[
+        "one pack",
+        "three packs",
+        "no tables, odd modes",
+        "equal hashes",
+        "sha256, older tables",
+        "one pack, odd modes",
+    ],
 )
 def awkward(request, tmp_path_factory):
     kind = request.param
@@ -133,9 +176,10 @@ def awkward(request, tmp_path_factory):
         yield stored(
             tmp_path_factory.mktemp("awkward") / "r",
             awkward_history(random.Random(kind), 150),
-            (100, 125) if kind in ("three packs", "no tables") else (),
+            (100, 125) if kind.startswith(("three packs", "no tables")) else (),
             "sha256" if "sha256" in kind else "sha1",
-            tables=kind != "no tables",
+            tables="no tables" not in kind,
+            has_odd_modes="odd modes" in kind,
         )
 
 
@@ -342,7 +386,7 @@ def tagged(history, folder, targets):
         tags.append(bytes.fromhex(source.git("mktag", stdin=text.encode()).decode()))
 
     store = PackStore(folder, history.objects.object_format)
-    store.add(source.git("pack-objects", "--all", "--stdout", "-q"))
+    store.add(source.git("pack-objects", "--all", "--stdout", "-q"), fsck=LENIENT)
     wanted = "".join(f"{tag.hex()}\n" for tag in tags).encode()
     store.add(source.git("pack-objects", "--stdout", "-q", stdin=wanted))
     return tags, store.packs.packs[1]

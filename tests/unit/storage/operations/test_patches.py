@@ -9,6 +9,7 @@ import subprocess
 import pytest
 from support.git import WorkTree
 from support.patches import Patching
+from support.repositories.packing import tree
 
 from quorepo.storage.errors import LimitExceeded, Rejected
 
@@ -434,6 +435,20 @@ REFUSED = {
 def test_a_refusal_names_the_place(repository, words):
     with pytest.raises(Rejected, match=words):
         repository.ours(repository.base, REFUSED[words])
+
+
+def test_a_tree_with_odd_modes_is_rewritten_as_git_does_and_only_for_a_change(repository):
+    text, folder = (bytes.fromhex(repository.oid(f"main~2:{name}")) for name in ("text", "ends"))
+    content = tree(("040000", b"ends", folder), ("100664", b"old", text), ("100664", b"text", text))
+    write = "hash-object", "-w", "-t", "tree", "--literally", "--stdin"
+    root = repository.run(*write, stdin=content).decode().strip()
+    base = repository.run("commit-tree", "-m", "odd", root).decode().strip()
+    repository.run("pack-objects", "--revs", ".git/objects/pack/pack", stdin=base.encode())
+    odd = Patching(repository.path, repository.path / ".git")
+
+    assert odd.ours(base, DIFF + HUNK)["tree"] == odd.apply(base, DIFF + HUNK)
+    with pytest.raises(Rejected, match="would change nothing"):
+        odd.ours(base, DIFF + HUNK.replace(b"five", b"line 5"))
 
 
 def test_a_binary_patch_cannot_take_a_blob_by_its_id(repository):

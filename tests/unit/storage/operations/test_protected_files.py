@@ -57,6 +57,15 @@ def test_each_kind_of_change_is_found_also_if_a_later_commit_undoes_it(commits, 
     assert found(commits, [base], *tips) == [(path, change), (path, change), None]
 
 
+def test_another_spelling_of_a_mode_is_no_change(commits):
+    base = commits.add(FIRST | {CI: ("100664", TEXT)})
+    usual = commits.add(FIRST | {"code": b"2"}, base)
+    edited, other = commits.add(FIRST | {CI: TOP}, base), commits.add(FIRST | {CI: END}, base)
+    merge = commits.add(FIRST | {CI: ("100664", TOP + b"end\n")}, edited, other)
+    moves = usual, (base, usual), merge
+    assert found(commits, [edited, other], *moves, is_default=True) == [None] * 3
+
+
 def test_a_link_above_protected_files_cannot_become_a_file(commits):
     base = commits.add({"ci": LINK})
     change = commits.add({"ci": b"a file"}, base)

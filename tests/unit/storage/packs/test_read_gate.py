@@ -103,7 +103,7 @@ def test_a_worker_finds_the_entries_that_parsing_finds(others):
 
     found = FindEntries(one, names).of(TREE, packing.tree(*entries))
 
-    by_name = {name: (mode.encode(), oid) for mode, name, oid in entries}
+    by_name = {b"a b": (0o100644, one), b"old": (0o100644, two), b"z": (0o40000, one)}
     assert found == [by_name.get(name) for name in names]
 
 
