@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.faults import ArchiveGone, ArchiveUnavailable
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.disk.identity import NodeIdentity
@@ -52,7 +52,12 @@ def _of_owner(machine: Machine) -> Finding:
     sealer = Sealer(read_keys(backup.key_file) if backup.key_file else ())
     archive = Archive(Bucket(backup.url, timeout_s=machine.timeout_s), sealer)
     where = archive.bucket.url.location
-    newest = read_timeline(archive, max(timeline_numbers(archive), default=1))
+    numbers = timeline_numbers(archive)
+    is_known = where in FenceRecord.archive_locations(node.data_dir)
+    if archive.bucket.url.folder and is_known and not numbers:
+        raise ArchiveGone(where)
+
+    newest = read_timeline(archive, max(numbers, default=1))
     may_begin = backup.key_file or backup.allow_unencrypted
     if newest is None and not (may_begin or FenceRecord.had_unencrypted_archive(node.data_dir)):
         step = "set backup.key_file, or else backup.allow_unencrypted = true"

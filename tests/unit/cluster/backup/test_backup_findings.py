@@ -13,6 +13,7 @@ from quorepo.cluster.backup.archive import core_feed
 from quorepo.cluster.backup.archive.core_feed import FeedSettings
 from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.backup.fence_record import FenceRecord
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.problem_kinds import Kind
 from quorepo.cluster.raft.interface import LogExtent
@@ -161,6 +162,8 @@ def test_the_doctor_reads_the_archive(tmp_path, root, group):
     (empty := tmp_path / "empty").mkdir()
     assert "needs a key" in findings(url=empty.as_uri())
     assert "has no timeline yet" in findings(url=empty.as_uri(), allow_unencrypted=True)
+    FenceRecord("own", empty.as_uri(), 1).save(data)
+    assert "not mounted" in findings(url=empty.as_uri())
     assert "'error', 'cannot read the key" in findings(key_file=key)
     key.touch(0o600)
     key.write_text("ab" * 32)
