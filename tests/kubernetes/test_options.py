@@ -20,6 +20,8 @@ VALUES = {
 }
 HELM = "git deploy/helm/quorepo -n git -f git.yaml"
 NEW_KEY = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+# No controller here gives a cordoned machine its taint, so it would still count for the spread.
+CORDON = "node.kubernetes.io/unschedulable:NoSchedule"
 
 
 def rendered(reader, template, settings):
@@ -115,7 +117,7 @@ def test_own_secrets_and_certificates_serve_through_a_shrink_and_a_reinstall(tmp
 def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         next(reader.steps("Install"))  # writes git.yaml
-        reader.type("kubectl cordon machine-{3,4,5}")
+        reader.type(f"kubectl taint node machine-{{3,4,5}} {CORDON}")
         own_ca = "config.http.tls.client_ca_file=/var/lib/quorepo/tls/ca.pem"
         reader.type(f"helm install {HELM} --create-namespace --wait --set {own_ca}")
         reader.follow("Keep the claims")
@@ -127,12 +129,12 @@ def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp
             return reader.plane.get("-n", "git", "pod", "git-quorepo-0")
 
         machine = pod()["spec"]["nodeName"]
-        reader.type(f"kubectl cordon {machine}")
+        reader.type(f"kubectl taint node {machine} {CORDON}")
         reader.type("kubectl -n git delete pod git-quorepo-0")
         reader.type("kubectl -n git wait --for=create pod/git-quorepo-0")
         (refusal,) = eventually(lambda: pod()["status"].get("conditions"), what="the scheduler")
         assert "topology spread constraints" in refusal["message"]
-        reader.type(f"kubectl uncordon {machine}")
+        reader.type(f"kubectl taint node {machine} {CORDON}-")
         reader.type("kubectl -n git wait --for=condition=Ready pod/git-quorepo-0 --timeout=2m")
         assert pod()["spec"]["nodeName"] == machine
 
@@ -140,7 +142,7 @@ def test_pods_behind_client_certificates_turn_ready_and_a_drain_joins_no_two(tmp
 def test_one_machine_keeps_its_majority_under_the_default_spread_and_can_opt_out(tmp_path):
     with reader_with_cluster(tmp_path) as reader:
         next(reader.steps("Install"))  # writes git.yaml
-        reader.type("kubectl cordon machine-{1,2,3,4,5}")
+        reader.type(f"kubectl taint node machine-{{1,2,3,4,5}} {CORDON}")
         reader.type(f"helm install {HELM} --create-namespace --wait --set spread.machinesMin=0")
 
         reader.type(f"helm upgrade {HELM}")
