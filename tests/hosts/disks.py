@@ -19,7 +19,7 @@ needs_guest = pytest.mark.skipif(
 )
 
 _ENVIRONMENT = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "LC_ALL": "C.UTF-8"}
-_PIP_CONF = "[global]\nno-index = true\nfind-links = /mnt/wheels\n"
+PIP_CONF = "[global]\nno-index = true\nfind-links = /mnt/wheels\n"
 _FILES = {
     "etc/hostname": "guest\n",
     "etc/hosts": "127.0.0.1 localhost guest\n",
@@ -30,7 +30,7 @@ _FILES = {
     "etc/fstab": "/dev/vda / ext4 commit=600 0 0\n",
     "etc/sysctl.d/late.conf": "vm.dirty_expire_centisecs = 60000\n",
     "etc/ssh/sshd_config.d/quick.conf": "UsePAM no\n",
-    "etc/pip.conf": _PIP_CONF,
+    "etc/pip.conf": PIP_CONF,
 }
 
 
@@ -41,6 +41,15 @@ def run(*argv):
     )
     assert done.returncode == 0, f"{argv}\n{done.stdout}{done.stderr}"
     return done.stdout
+
+
+def copy_checkout(target):
+    """Copies the files of the work tree that git does not ignore."""
+    files = git("ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT)
+    for name in files.stdout.split("\0")[:-1]:
+        if os.path.lexists(ROOT / name):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, target / name, follow_symlinks=False)
 
 
 class Disk:
@@ -55,11 +64,7 @@ class Disk:
         self.write("root/.ssh/authorized_keys", (folder / "key.pub").read_text())
         for name, text in _FILES.items():
             self.write(name, text)
-        files = git("ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT)
-        for name in files.stdout.split("\0")[:-1]:
-            if os.path.lexists(ROOT / name):
-                (self.checkout / name).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(ROOT / name, self.checkout / name, follow_symlinks=False)
+        copy_checkout(self.checkout)
         shutil.copytree(CACHE / "wheels", self.root / "mnt/wheels")
         self.run("""
             systemctl enable systemd-networkd
@@ -78,7 +83,7 @@ class Disk:
     def add_image(self, name):
         """Builds deploy/Dockerfile on the stand-in base, and saves the image for `docker load`."""
         store, settings = self.folder / "buildah", self.folder / "pip.conf"
-        settings.write_text(_PIP_CONF)
+        settings.write_text(PIP_CONF)
         buildah = (
             "unshare", "--net", "--mount", "buildah", "--storage-driver=vfs",
             f"--root={store}/root", f"--runroot={store}/run",

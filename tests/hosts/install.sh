@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Gets what the tests of this folder need into build/hosts: the guest's Debian, a stand-in for the image's base, and the
-# wheels for both. `make guest` calls it. It needs root, and Debian on x86-64. Debian's packages are pinned only by their
-# release, because a mirror drops the versions that it replaces.
+# Gets what the tests of this folder need into build/hosts: the guest's Debian, a stand-in for the image's base, the
+# wheels for both, and a minimal Debian; with --minimal, only that. `make guest` calls it. It needs root, and Debian on x86-64.
+# Debian's packages are pinned only by their release, because a mirror drops the versions that it replaces.
 set -euo pipefail
 checkout=$(cd "$(dirname "$0")/../.." && pwd)
 target=$checkout/build/hosts
 umask 022
 
 python=3.14.8
+newest_python=$(sed -n 's/^python==//p' "$checkout/tests/newest.txt")
 guest_packages=systemd-sysv,udev,dbus,kmod,zstd,initramfs-tools,linux-image-cloud-amd64,e2fsprogs,iproute2,procps
 guest_packages+=,openssh-server,ca-certificates,git,sudo,iptables,docker.io,docker-cli,docker-buildx,docker-compose
 
@@ -33,15 +34,15 @@ pack() { # FOLDER
     rm -rf --one-file-system "$1"
 }
 
-add_python() { # FOLDER PREFIX OPTION...
-    micromamba create --yes --prefix "$PWD/$1$2" --relocate-prefix "$2" --always-copy "${@:3}" \
-        --override-channels --channel conda-forge "python=$python" pip
+add_python() { # FOLDER PREFIX VERSION OPTION...
+    micromamba create --yes --prefix "$PWD/$1$2" --relocate-prefix "$2" --always-copy "${@:4}" \
+        --override-channels --channel conda-forge "python=$3" pip
 }
 
 # Debian 13's own Python is too old.
 guest() {
     debian trixie guest --include="$guest_packages"
-    add_python guest /opt/quorepo-python
+    add_python guest /opt/quorepo-python "$python"
     ln -s /opt/quorepo-python/bin/python3 guest/usr/local/bin/python3
     pack guest
 }
@@ -50,10 +51,24 @@ guest() {
 base() {
     debian bookworm base
     rm -r base/usr/local
-    add_python base /usr/local --no-pyc
+    add_python base /usr/local "$python" --no-pyc
     find base/usr/local -name __pycache__ -prune -exec rm -r {} +
     rm -rf base/usr/local/{conda-meta,include,share} base/dev/*
     pack base
+}
+
+# Only what the README asks for, and what pip would download for a default install.
+minimal() {
+    local version prefix
+    debian trixie minimal --include=git,make
+    for version in "$python" "$newest_python"; do
+        prefix=/opt/python${version%.*}
+        add_python minimal "$prefix" "$version"
+        "$checkout/.venv/bin/python" -m pip --python "minimal$prefix/bin/python3" download -c "$checkout/deploy/lock.txt" \
+            --dest minimal/mnt/wheels setuptools cmarkgfm "$checkout"
+        rm -r "minimal$prefix/ssl" # conda-forge's Python brings its own CAs
+    done
+    pack minimal
 }
 
 wheels() {
@@ -63,8 +78,13 @@ wheels() {
         setuptools "${checkout}[otel,sha1dc]"
 }
 
-if ! hash buildah debootstrap faketime ip mke2fs nft qemu-img qemu-system-x86_64 ssh 2>/dev/null; then
-    tools=(buildah debootstrap e2fsprogs faketime iproute2 nftables openssh-client qemu-system-x86 qemu-utils)
+programs=(debootstrap ip)
+tools=(debootstrap iproute2)
+if [ "${1:-}" != --minimal ]; then
+    programs+=(buildah faketime mke2fs nft qemu-img qemu-system-x86_64 ssh)
+    tools+=(buildah e2fsprogs faketime nftables openssh-client qemu-system-x86 qemu-utils)
+fi
+if ! hash "${programs[@]}" 2>/dev/null; then
     if [ -z "${CI:-}" ]; then # a developer's machine is not changed unasked
         echo "hosts: programs are missing; run: apt-get install --no-install-recommends ${tools[*]}" >&2
         exit 1
@@ -74,6 +94,10 @@ if ! hash buildah debootstrap faketime ip mke2fs nft qemu-img qemu-system-x86_64
 fi
 mkdir -p "$target"
 cd "$target"
-get wheels "$python $(cat "$checkout"/{pyproject.toml,deploy/lock.txt} | sha256sum)"
+dependencies=$(cat "$checkout"/{pyproject.toml,deploy/lock.txt} | sha256sum)
+get minimal "$python $newest_python $dependencies"
+if [ "${1:-}" = --minimal ]; then exit; fi
+
+get wheels "$python $dependencies"
 get base "$python"
 get guest "$python $guest_packages"
