@@ -75,7 +75,8 @@ from_maven() { # NAME
     local name=$1 complete=$target/$1/.complete
     if [ ! -f "$complete" ] || [ "$here/$name/pom.xml" -nt "$complete" ]; then
         needs "$name" java mvn || return 0
-        download "$name" mvn -q -B -f "$here/$name/pom.xml" dependency:copy-dependencies \
+        rm -rf "${target:?}/$name" # the jars of another version would stay on the class path
+        download "$name" mvn -q -B -f "$here/$name/pom.xml" validate dependency:copy-dependencies \
             -DoutputDirectory="$target/$name" || return 0
         touch "$complete"
     fi
