@@ -447,10 +447,11 @@ class StateReader:
         connection: StateConnection | None = None
         try:
             generation, connection = self._take()
+            # First, because the transaction does not see what the core applies after its start.
+            changes = self._changes
+            index_min = changes.applied_index(self._layout.group, generation) if changes else 0
             begin_reading(connection)
-            if self._changes is not None:
-                group = self._layout.group
-                check_applied(connection, self._changes.applied_index(group, generation))
+            check_applied(connection, index_min)
             yield generation, connection
             connection.rollback()
         except BaseException as error:

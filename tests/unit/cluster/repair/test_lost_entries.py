@@ -12,6 +12,7 @@ from support.state.state_log import Log, RecordingFiles, transaction, update
 from quorepo.cluster.repair.replica import Replica
 from quorepo.cluster.repair.scrub import StateScrub
 from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.database import begin_reading
 from quorepo.cluster.state.machine.apply import load_position
 from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
@@ -38,7 +39,11 @@ def node(tmp_path):
             store.apply_batch([log.command(transaction(update(name, 1)))], RecordingFiles())
         changes.note_applied(1, store.generation, store.applied_index)
         yield SimpleNamespace(
-            layout=layout, store=store, changes=changes, go_back=lambda: earlier.backup(other)
+            layout=layout,
+            log=log,
+            store=store,
+            changes=changes,
+            go_back=lambda: earlier.backup(other),
         )
 
 
@@ -56,6 +61,20 @@ def test_readers_refuse_it_and_tell_the_core(node):
         with pytest.raises(DamagedState):
             reader.read(load_position)
     assert (node.layout.state_dir / SUSPECT_FILE).exists()
+
+
+def test_an_entry_that_is_applied_while_a_read_begins_raises_no_alarm(node, monkeypatch):
+    before = node.store.applied_index
+
+    def begin_and_apply(connection):
+        begin_reading(connection)  # its first query fixes what the transaction sees
+        entry = node.log.command(transaction(update("refs/heads/c", 1)))
+        node.store.apply_batch([entry], RecordingFiles())
+        node.changes.note_applied(1, node.store.generation, node.store.applied_index)
+
+    monkeypatch.setattr("quorepo.cluster.state.reader.begin_reading", begin_and_apply)
+    with contextlib.closing(StateReader(node.layout, node.changes)) as reader:
+        assert reader.read(load_position).applied_index == before
 
 
 def test_the_next_generation_may_be_behind_the_last(node):
