@@ -27,7 +27,7 @@ class Model:
         self.names = {user: {user, ANYONE} for user in (*users, ANONYMOUS)}  # whose grants count
         self.folders = {}  # by folder: the roles by name
         self.own = {}  # the same by the path of each repository
-        self.moved = {}  # the present paths by former path
+        self.moved = {}  # the present paths by former path; `PATH:ID` for a deleted repository
 
     def roles(self, path, own=()):
         """The role of each name on a repository at this path that has these own grants."""
@@ -54,6 +54,10 @@ class Model:
         folders = [*folders_of(path), *folders_of(self.moved[path])]
         is_above = any(self.role(user, f"{folder}any") == ADMIN for folder in folders)
         return is_above or self.has(user, ADMIN, self.moved[path])
+
+    def follow(self, path, other):
+        """Lets the former paths of the repository at `path` lead to `other`."""
+        self.moved |= {old: other for old, now in self.moved.items() if now == path}
 
     def fetched_at(self, path):
         """The path of the repository that git gets at this one."""
@@ -180,8 +184,8 @@ class World:
         if self.works(may, user, access.rename, self.api, path, other):
             own.update(model.exclusions(path, own, other))
             model.own[other] = self.left[path] = model.own.pop(path)
-            former = [old for old, now in model.moved.items() if now == path]
-            model.moved |= dict.fromkeys([path, *former], other)
+            model.follow(path, other)
+            model.moved[path] = other
         return may
 
     def delete(self, user, path, _other):
@@ -190,8 +194,8 @@ class World:
             gone = self.api.call(self.api.repositories.DeleteRepository, request, token)
             self.left[path] = self.model.own[path]
             self.deleted.append((gone.repository_id, path, self.model.own.pop(path)))
-            moved = self.model.moved.items()
-            self.model.moved = {old: now for old, now in moved if path not in (old, now)}
+            self.model.moved.pop(path, None)
+            self.model.follow(path, f"{path}:{gone.repository_id}")
 
         return self.works(self.model.has(user, ADMIN, path), user, send)
 
@@ -203,6 +207,7 @@ class World:
         may = may and (user == ROOT or self._public(path) <= self._public(was, own))
         if self.works(may, user, access.undelete, self.api, gone, path):
             self.deleted.pop()
+            model.follow(f"{was}:{gone}", path)
             given = model.roles(path)
             kept = model.exclusions(was, own, path) | {
                 name: role for name, role in own.items() if role < max(given.get(name, 0), READ)

@@ -28,15 +28,19 @@ class PathChange(NamedTuple):
 
 
 def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
-    """Returns (current path, id) of the repository that was renamed away from `path`, or None."""
+    """Returns (current path, id) of the repository that was renamed away from `path`; None if there
+    is none, or the path is taken. A deleted repository's path is empty.
+    """
     check_rows(connection, "old_paths", path)
+    check_rows(connection, "paths", path)
     query = "SELECT repository_id FROM old_paths WHERE path = ?"
     for (repository_id,) in connection.execute(query, (path,)).fetchall():
         check_indexed(connection, "paths_by_repository", repository_id)
 
     found: tuple[str, str] | None = connection.execute(
-        "SELECT paths.path, repository_id FROM old_paths JOIN paths USING (repository_id)"
-        " WHERE old_paths.path = ?1 AND paths.path != ?1",
+        "SELECT coalesce(paths.path, ''), repository_id FROM old_paths"
+        " LEFT JOIN paths USING (repository_id)"
+        " WHERE old_paths.path = ?1 AND NOT EXISTS (SELECT 1 FROM paths WHERE path = ?1)",
         (path,),
     ).fetchone()
     return found

@@ -12,8 +12,9 @@ from quorepo.cluster.state.machine.access import end_grants, note_release, note_
 from quorepo.cluster.state.machine.actor_labels import record_label
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
+from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
-from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.paths import KEPT_PATHS_LEVEL, is_temporary
 from quorepo.cluster.state.machine.schema.row_checks import check_indexed, check_rows
 from quorepo.internal.v1 import log_pb2
 
@@ -141,14 +142,16 @@ def _record_release(
     context: Context, command: log_pb2.ReleasePath | log_pb2.ReservePath, path: str
 ) -> None:
     """Keeps a deletion's path for watchers, because an undelete takes it from the tombstone. The
-    repository's old paths lead nowhere any more, and neither does this path."""
-    if has_format(context.connection, PATH_FORMAT):
-        _record(context, command.repository_id, command.tombstone, 0, path, "")
-        check_indexed(context.connection, "old_paths_by_repository", command.repository_id)
-        context.connection.execute(
-            "DELETE FROM old_paths WHERE repository_id = ? OR path = ?",
-            (command.repository_id, path),
-        )
+    path does not return to a repository that had left it, because it now has other clones."""
+    if not has_format(context.connection, PATH_FORMAT):
+        return
+
+    key = command.repository_id
+    _record(context, key, command.tombstone, 0, path, "")
+    context.connection.execute("DELETE FROM old_paths WHERE path = ?", (path,))
+    if level_reached(context) < KEPT_PATHS_LEVEL:
+        check_indexed(context.connection, "old_paths_by_repository", key)
+        context.connection.execute("DELETE FROM old_paths WHERE repository_id = ?", (key,))
 
 
 def _record(context: Context, *change: str | int) -> None:

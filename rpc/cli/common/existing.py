@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from urllib.parse import urlsplit
@@ -58,10 +57,10 @@ def _find_same[Found](
     what: str, find: Callable[[], Iterable[tuple[Found, Comparison]]]
 ) -> Found | None:
     from quorepo import errors
+    from quorepo.storage.errors import RENAMED_TO
 
     differences: list[str] = []
-    # The attempt to create reports a missing path or right.
-    with contextlib.suppress(errors.NotFound, errors.PermissionDenied):
+    try:
         for found, comparison in find():
             differences = [
                 f"{name} is {_shown(stored)}, not {_shown(requested)}"
@@ -70,6 +69,10 @@ def _find_same[Found](
             ]
             if not differences:
                 return found
+    except (errors.NotFound, errors.PermissionDenied) as error:
+        # The attempt to create reports a missing path or right, but may take a former path.
+        if RENAMED_TO in error.metadata:
+            raise
     if differences:
         cause = f"{what} already exists with other settings: {'; '.join(differences)}"
         raise Failure(cause, unchanged=True)

@@ -221,7 +221,9 @@ def create(
     minted, existed = None, False
     with api_client(settings) as client:
         if mint is None:
-            send = functools.partial(client.repositories.create, path, **options)
+            send = functools.partial(
+                client.repositories.create, path, keep_former_path=exist_ok, **options
+            )
             made, existed = create_or_find(path, exist_ok, send, find)
         else:
             made, minted = client.repositories.create_with_token(path, **mint, **options)
@@ -602,7 +604,9 @@ def fork(
     minted = None
     with api_client(settings) as client:
         if mint is None:
-            send = functools.partial(client.repositories.fork, path, new_path, **options)
+            send = functools.partial(
+                client.repositories.fork, path, new_path, keep_former_path=exist_ok, **options
+            )
             forked, _ = create_or_find(new_path, exist_ok, send, find)
         else:
             forked, minted = client.repositories.fork_with_token(path, new_path, **mint, **options)

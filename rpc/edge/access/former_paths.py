@@ -11,8 +11,11 @@ import shlex
 from collections.abc import Callable
 from urllib.parse import quote
 
+from quorepo.cluster.groups import GROUP_STORAGE
+from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.rpc.edge.access.mirror_records import folder_of
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.storage.errors import RENAMED_TO, RepositoryNotFound, Unavailable
 from quorepo.storage.names import AT
@@ -23,10 +26,30 @@ _SPECIAL = re.compile(r"[.^$*+?()[{|\\]")  # in POSIX's extended regular express
 
 
 def moved_from(directory: Directory, path: str) -> Resource | None:
-    """Returns the repository that was renamed from a normalized path, unless another has that path
-    now.
+    """Returns the living repository that has a normalized path as a former one."""
+    left = directory.renamed_from(path)
+    return left if left and left.path else None
+
+
+async def holder_of_former(directory: Directory, states: States, path: str) -> Resource:
+    """Returns the repository that has a normalized path as a former one, at its present or last
+    path. That is empty if there is none, or if no undeletion can bring it back.
+
+    A rename that this node has not applied yet goes unnoticed. Raises Unavailable.
     """
-    return None if directory.resource(path).repository_id else directory.renamed_from(path)
+    if directory.renamed_from(path) is None:
+        return Resource("")
+
+    await states.confirm()
+    left = directory.renamed_from(path) or Resource("")
+    if left.path:
+        return left
+
+    # The directory learns of no purge, and keeps the former paths of all deleted repositories.
+    row = await states.in_group(GROUP_STORAGE, lambda db: repository_in(db, left.repository_id))
+    if row is None or (row.deleted and (row.purge_ms or 0) <= directory.now_ms()):
+        return left
+    return left._replace(path=row.deleted_path or path)
 
 
 def served_at(directory: Directory, path: str) -> Resource | None:

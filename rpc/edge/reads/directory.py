@@ -152,7 +152,7 @@ class Directory:
 
     def renamed_from(self, path: str) -> Resource | None:
         """Returns the present location of the repository that was renamed from a normalized
-        path.
+        path that is still free. A deleted one has no path.
         """
         return self.remembered(self._renamed_from, path)
 

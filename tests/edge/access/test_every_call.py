@@ -3,8 +3,8 @@
 import pytest
 from support.access import add_user, create, delete, grant, mint, rename, unique
 from support.api.api_calls import METHODS
-from support.api.api_methods import good, reads
-from support.api.api_writes import call_any, good_writes
+from support.api.api_methods import reads, request_at
+from support.api.api_writes import call_any
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Refused
@@ -57,23 +57,7 @@ def tokens(api, tmp_path_factory):
 
 def answer(api, method, path, token):
     """The bytes of the answer, or the refusal."""
-    request = good_writes(path, "1" * 40).get(method.name) or good(method, path)
-    fields = request.DESCRIPTOR.fields_by_name
-    for field in fields.values():  # a record that names its own path, such as a rule
-        inner = field.message_type and field.message_type.fields_by_name.get("path")
-        is_stand_in = field.name.startswith(
-            ("create_target", "fork_target", "limited", "rule_with")
-        )
-        if inner and inner.type == inner.TYPE_STRING and not (field.is_repeated or is_stand_in):
-            getattr(request, field.name).path = path
-    if "user" in fields:
-        request.user = "admin"
-    if "url" in fields:
-        request.url = f"http://{api.under_test.address}/{path}"
-    if method.name.endswith("Operation"):
-        request.name = "n1/start/00000000-0000-0000-0000-000000000000"
-    if method.name == "Watch":
-        request.cursor = b"ends the stream after the check"
+    request = request_at(method, path, api.under_test.address)
     try:
         data = b"".join(call_any(api, method, request, token))
     except Refused as refused:

@@ -1,6 +1,7 @@
 """git reads a renamed repository at its former paths, by the rights on its present one. Nobody
 else learns that path, and only admins can put another repository there."""
 
+import asyncio
 import hashlib
 import json
 import subprocess
@@ -19,10 +20,11 @@ from support.lfs_http import Lfs, message, named
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 from support.waiting import eventually
 
+from quorepo import errors
 from quorepo.rpc.edge.access import guard
 from quorepo.rpc.edge.access.users_file import load_users
-from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.git.protocol.pktline import FLUSH, encode
 from quorepo.v1 import ref_pb2, repository_pb2
@@ -174,20 +176,58 @@ def test_an_lfs_link_outlasts_a_rename_but_not_a_new_repository(api, team, new):
 
 
 @pytest.mark.parametrize("is_admin", [True, False])
-def test_a_node_that_learns_of_the_rename_late_serves_it_too(api, monkeypatch, old, new, is_admin):
+@pytest.mark.parametrize("target", ["info/refs?service=git-upload-pack", "archive/main.tar"])
+def test_a_node_that_learns_of_the_rename_late_serves_it_too(
+    api, monkeypatch, old, new, is_admin, target
+):
     token = TOKEN if is_admin else add_user(api, "read", new).token
     served_at, late = guard.served_at, [None]
     monkeypatch.setattr(guard, "served_at", lambda *at: late.pop() if late else served_at(*at))
-    assert access.can_fetch(api, old, token)
+    assert access.git_request(api, token, f"/{old}.git/{target}").status == 200
     assert not late
 
 
-def test_a_deletion_ends_the_former_paths(api, work, old, new):
-    delete(api, new)
+def test_an_undeletion_brings_the_former_paths_back(api, client, work, team, old, new):
+    key = client.repositories.delete(new).repository_id
     assert not can_read(api, old, TOKEN)
+    assert outcome(create, api, old, WRITER) == "PERMISSION_DENIED"
+    assert work.git("push", api.under_test.url(old), "main", check=False).returncode
+    with pytest.raises(errors.NotFound) as refused:
+        client.repositories.create(old, keep_former_path=True)
+    assert "renamed_to" not in refused.value.metadata
+
     create(api, new)
     assert not can_read(api, old, TOKEN)
-    work.git("push", api.under_test.url(old, WRITER), "main")
+    access.undelete(api, key, f"{team}/b/back")
+    assert Lfs(api.under_test.address, old).download(FILE) == FILE
+
+
+@pytest.mark.parametrize("end", ["purge", "retention"])
+def test_a_purge_frees_the_former_paths(api, client, monkeypatch, work, old, new, end):
+    if end == "retention":
+        monkeypatch.setattr(Repositories, "_retention_ms", 0)
+    key = client.repositories.delete(new).repository_id
+    if end == "purge":
+        client.repositories.purge(key)
+
+    assert "former path" not in work.git("push", api.under_test.url(old, WRITER), "main").stderr
+
+
+def test_an_admin_takes_a_deleted_repositorys_former_path_for_good(api, client, old, new):
+    key = client.repositories.delete(new).repository_id
+    create(api, old)
+    delete(api, old)
+
+    access.undelete(api, key)
+    assert not can_read(api, old, TOKEN)
+
+
+def test_a_hidden_repository_that_took_the_path_ends_the_advice(api, old, new):
+    reader = add_user(api, "read", new).token
+    create(api, old)
+
+    request = repository_pb2.GetRepositoryRequest(path=old)
+    assert new not in api.refused(api.repositories.GetRepository, request, reader).text
 
 
 def test_the_audit_shows_who_still_uses_a_former_path(api, client, old, new):
@@ -324,19 +364,6 @@ def test_taking_a_former_path_needs_an_admin_of_the_repository(api, take, team, 
     assert Lfs(api.under_test.address, old).codes("download", FILE) == [404]
 
 
-def test_level_16_checks_the_right_without_a_field_that_old_nodes_ignore(
-    api, monkeypatch, old, new
-):
-    token, commands = add_user(api, "write", "/").token, api.under_test.core.commands
-    monkeypatch.setattr(Directory, "level", 16)
-    assert outcome(create, api, old, token) == "PERMISSION_DENIED"
-
-    commands.clear()
-    create(api, f"{old}-2", token)
-    [reservation] = [each for each in commands if each.HasField("reserve_path")]
-    assert (reservation.level, reservation.reserve_path.HasField("moved_id")) == (16, False)
-
-
 def test_a_dry_run_warns_that_it_would_take_a_former_path(api, client, team, old, new):
     client.repositories.create(f"{team}/other")
     request = repository_pb2.RenameRepositoryRequest(
@@ -360,11 +387,25 @@ def test_an_admin_of_its_folder_may_take_it_and_is_warned(api, work, team, old, 
     work.git("push", api.under_test.url(old, token), "main")
 
 
-@pytest.mark.parametrize("kind", ["reserve_path", "rename_path"])
-def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatch, team, kind):
-    old, own, token = f"{team}/old", f"{team}/own", add_user(api, "write", f"{team}/").token
+def test_a_push_takes_no_path_that_became_a_former_one_during_it(api, monkeypatch, work, team):
+    edge, old = api.under_test.edge, f"{team}/old"
+    reserve = edge.writes.reservations.reserve
+
+    async def rename_first(*arguments, **named):
+        monkeypatch.undo()
+        await asyncio.to_thread(create, api, old)
+        await asyncio.to_thread(rename, api, old, f"{team}/new")
+        return await reserve(*arguments, **named)
+
+    monkeypatch.setattr(edge.writes.reservations, "reserve", rename_first)
+    work.commit("first")
+    assert work.git("push", api.under_test.url(old), "main", check=False).returncode
+    assert listed(api, TOKEN, path_prefix=team) == [f"{team}/new"]
+
+
+def rename_before(api, monkeypatch, kind, old, new):
+    """Creates the repository `old`, and renames it just before the next command of a kind."""
     moved_id = create(api, old)
-    create(api, own, token)
     edge, core = api.under_test.edge, api.under_test.core
     propose = core.propose
 
@@ -372,10 +413,26 @@ def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatc
         if command.HasField(kind):
             monkeypatch.undo()
             place = Reservation(old, moved_id, 1)
-            await edge.writes.reservations.rename(place, f"{team}/new", 1, Origin.of_node("admin"))
+            await edge.writes.reservations.rename(place, new, 1, Origin.of_node("admin"))
         return await propose(group, command, *arguments)
 
     monkeypatch.setattr(core, "propose", rename_first)
+
+
+def test_a_rename_right_after_the_check_frees_no_path_for_a_setup_script(
+    api, client, monkeypatch, team
+):
+    rename_before(api, monkeypatch, "reserve_path", f"{team}/old", f"{team}/new")
+    with pytest.raises(errors.NotFound) as refused:
+        client.repositories.create(f"{team}/old", keep_former_path=True)
+    assert refused.value.metadata["renamed_to"] == f"{team}/new"
+
+
+@pytest.mark.parametrize("kind", ["reserve_path", "rename_path"])
+def test_a_rename_right_after_the_check_frees_no_path_for_others(api, monkeypatch, team, kind):
+    old, own, token = f"{team}/old", f"{team}/own", add_user(api, "write", f"{team}/").token
+    create(api, own, token)
+    rename_before(api, monkeypatch, kind, old, f"{team}/new")
     taking = (create, api, old) if kind == "reserve_path" else (rename, api, own, old)
     assert outcome(*taking, token) == "PERMISSION_DENIED"
     assert listed(api, TOKEN, path_prefix=team) == [f"{team}/new", own]

@@ -100,10 +100,13 @@ def test_the_printed_command_lifts_what_was_kept(api, client, run, team, app, me
 
 
 @pytest.mark.parametrize("how", ["moved, then deleted", "undeleted elsewhere"])
-def test_a_push_to_a_former_path_keeps_the_exclusions(api, client, team, app, member, how):
+def test_a_push_to_a_former_path_keeps_the_exclusions(
+    api, client, monkeypatch, team, app, member, how
+):
     if how == "undeleted elsewhere":
         undelete(api, client.repositories.delete(app).repository_id, f"{team}-other/app")
-    else:
+    else:  # only a deletion at level 17 frees the path for a push before the purge
+        monkeypatch.setattr("quorepo.cluster.state.machine.directory.KEPT_PATHS_LEVEL", 1000)
         client.repositories.delete(client.repositories.rename(app, f"{team}-other/app").path)
     assert push_tag(api, app)[0]
     assert not can_fetch(api, app, member.token)

@@ -101,14 +101,19 @@ def test_a_creator_retries_a_rename_and_a_deletion(api, team):
     user, other = (add_user(api, "write", f"{team}/") for _ in range(2))
     old, new = f"{team}/old", f"{team}/new"
     create(api, old, user.token)
-    for method, request in (
-        (api.repositories.RenameRepository, PB.RenameRepositoryRequest(path=old, new_path=new)),
-        (api.repositories.DeleteRepository, PB.DeleteRepositoryRequest(path=new)),
+    renaming = PB.RenameRepositoryRequest(path=old, new_path=new)
+    for method, request, code in (
+        (api.repositories.RenameRepository, renaming, "NOT_FOUND"),  # at what is a former path now
+        (
+            api.repositories.DeleteRepository,
+            PB.DeleteRepositoryRequest(path=new),
+            "PERMISSION_DENIED",
+        ),
     ):
         request.request_id = new_id()
         first = api.call(method, request, user.token)
         assert api.call(method, request, user.token) == first
-        assert api.refused(method, request, other.token).code == "PERMISSION_DENIED"
+        assert api.refused(method, request, other.token).code == code
 
 
 @pytest.mark.parametrize("loss", ["rename", "delete", "revoke", "lower"])

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.access import rename
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, GIT3
 from support.git_lfs import VERSIONS, LfsTree, with_git_lfs
@@ -63,6 +64,20 @@ def test_the_loop_brings_the_files_that_the_check_misses(api, run, path, tmp_pat
     assert "FAILED" not in moved.stdout, moved.stderr
     assert "locksverify" not in moved.stdout + moved.stderr  # else it asks for each ref's locks
     assert run(block("check.git"), "after").returncode == 0
+
+
+@pytest.mark.parametrize("version", VERSIONS[:1])
+def test_a_last_run_after_a_rename_fails_and_does_not_match(api, run, path, tmp_path, version):
+    tree, bare = LfsTree(tmp_path / "tree", version), tmp_path / "folder" / f"{path}.git"
+    tree.commit("first", {"a": b"old"})
+    tree.git("clone", "--mirror", ".", str(bare))
+    assert run(block("find -L"), "folder").returncode == 0
+
+    rename(api, path, f"{path}-new")
+    tree.commit("second", {"a": b"new"})
+    tree.git("push", "--no-verify", str(bare), "main")
+    again = run(f"{block('find -L')}\n{block('each_repository compare')}", "folder")
+    assert (again.stdout.count(f"FAILED: {path}\n"), "all match" in again.stdout) == (2, False)
 
 
 @pytest.mark.parametrize("object_format", ["sha1", "sha256"])

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 
-from support.api.api_writes import all_methods
+from support.api.api_writes import all_methods, good_writes
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
@@ -71,6 +71,31 @@ def good(method: MethodDescriptor, path: str) -> Any:
         request.path = b"README"
     if "oid" in fields:
         request.oid = "ce013625030ba8dba906f756967f9e9ca394464a"  # hello
+    return request
+
+
+def request_at(method: MethodDescriptor, path: str, address: str = "") -> Any:
+    """A request of any method that gets as far as the check of the caller's right on `path`.
+
+    A URL in it leads to `address`.
+    """
+    request = good_writes(path, "1" * 40).get(method.name) or good(method, path)
+    fields = request.DESCRIPTOR.fields_by_name
+    for field in fields.values():  # a record that names its own path, such as a rule
+        inner = field.message_type and field.message_type.fields_by_name.get("path")
+        is_stand_in = field.name.startswith(
+            ("create_target", "fork_target", "limited", "rule_with")
+        )
+        if inner and inner.type == inner.TYPE_STRING and not (field.is_repeated or is_stand_in):
+            getattr(request, field.name).path = path
+    if "user" in fields:
+        request.user = "admin"
+    if "url" in fields:
+        request.url = f"http://{address}/{path}"
+    if method.name.endswith("Operation"):
+        request.name = "n1/start/00000000-0000-0000-0000-000000000000"
+    if method.name == "Watch":
+        request.cursor = b"ends the stream after the check"
     return request
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 PATH_LEVEL = 7
+KEPT_PATHS_LEVEL = 18  # from which a deleted repository keeps its former paths
 
 STATEMENTS = (
     """CREATE TABLE path_changes (         -- history, for watchers

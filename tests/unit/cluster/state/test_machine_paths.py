@@ -66,13 +66,26 @@ def test_a_former_path_is_taken_only_if_the_command_names_who_left_it(directory)
     assert reserve(moved_id="").path.repository_id == "r2"  # it is no longer free
 
 
-def test_a_temporary_path_and_a_deleted_repository_leave_no_old_path(directory):
+def test_a_temporary_path_and_an_early_deletion_leave_no_old_path(directory):
     directory.apply(log_pb2.ReservePath(path=".importing/x", repository_id="r2", group=1))
     rename(directory, ".importing/x", "imported", "r2")
     rename(directory, "a", "b")
     assert rows(directory, "old_paths") == [["a", "r1"]]
     directory.apply(log_pb2.ReleasePath(path="b", repository_id="r1"))
     assert rows(directory, "old_paths") == []
+
+
+@pytest.mark.parametrize(("level", "is_kept"), [(17, False), (18, True)])
+@pytest.mark.parametrize("is_released", [True, False])
+def test_a_deletion_keeps_the_former_paths_from_level_18(directory, level, is_kept, is_released):
+    directory.apply(log_pb2.RaiseLevel(level=level))
+    rename(directory, "a", "b")
+    if is_released:
+        directory.apply(log_pb2.ReleasePath(path="b", repository_id="r1"))
+        assert paths.renamed_from(directory.connection, "a") == (("", "r1") if is_kept else None)
+
+    directory.apply(log_pb2.ReservePath(path="c", repository_id="r1", group=1, tombstone=3))
+    assert paths.renamed_from(directory.connection, "a") == (("c", "r1") if is_kept else None)
 
 
 def test_an_undelete_records_the_path_that_a_broken_deletion_left(directory):

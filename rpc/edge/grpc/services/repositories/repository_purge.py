@@ -20,6 +20,7 @@ from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.calls.error_status import Context
+from quorepo.rpc.edge.grpc.calls.interceptor import caller
 from quorepo.rpc.edge.maintenance.purges import Purges
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
@@ -111,7 +112,11 @@ class RepositoryPurges:
                 unchanged=True,
                 next_step="delete it first: quorepo repo delete PATH",
             )
-        raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
+        error = NotFound(
+            f"there is no deleted repository {name!r}", next_step="quorepo repo deleted"
+        )
+        error.metadata.update(self._guard.renamed_to(caller(), path))
+        raise error
 
     async def describe(self, group: int, row: RepositoryRow, after: str) -> PurgeRepositoryResponse:
         """Builds the response to a purge: the repository's id and path, and a page of the related
