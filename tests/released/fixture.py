@@ -95,6 +95,7 @@ class FixtureDemo(MixedDemo):
         text = node.config.read_text().replace(self.manifest["folder"], str(self.folder))
         shift = self.base_port - BASE_PORT
         text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(int(port[0]) + shift), text)
+        text = re.sub(r"(?m)^host_key_file = (.*)", r"host_key_files = [\1]", text)  # as upgraded
         node.config.write_text(text)
         node.pid_file.parent.mkdir(exist_ok=True)
         self.nodes[name] = DemoNode(

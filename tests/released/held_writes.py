@@ -25,7 +25,7 @@ class HeldWrites:
 
     def write(self) -> None:
         with self._demo.client("n1") as admin:
-            admin.repositories.create("team/app", default_branch="main")
+            admin.repositories.create("team/held", default_branch="main")
             self._commit_oid = self._commit(admin)
             self._reuse_the_id(admin)
             self._replace_a_rule(admin)
@@ -40,7 +40,7 @@ class HeldWrites:
     def _commit(self, client: quorepo.Client) -> str:
         files = [FileAction("create", "file", b"first")]
         return client.operations.commit_files(
-            "team/app", "main", files, message="m", author=ADA, request_id=self._request_id
+            "team/held", "main", files, message="m", author=ADA, request_id=self._request_id
         ).commit_oid
 
     def _reuse_the_id(self, admin: quorepo.Client) -> None:
