@@ -373,6 +373,10 @@ class Kind(enum.StrEnum):
         Subject.SETTINGS,
         "A [mirror](mirrors.md#check-a-mirror) needs an admin, is failing, or is incomplete.",
     )
+    MOVE_STALLED = "move_stalled", Properties(
+        Subject.SETTINGS,
+        "A [folder's move](renaming.md#while-it-runs) has stood still for five minutes.",
+    )
 
     BACKUP_BEHIND = "backup_behind", Properties(
         Subject.BACKUP,

@@ -50,6 +50,14 @@ class Found(NamedTuple):
         scope = self.row.scope
         return Resource(scope) if scope.endswith("/") else Resource(self.path or "/", scope)
 
+    def stopping(self, why: str, only_for: str = "") -> str:
+        """Returns the warning that this integration stops, perhaps only for one path."""
+        effect = _effect(Callback.of(self.row)) if self.kind == CALLBACK else ""
+        return f"{self} stops{only_for and f' for {only_for!r}'}: {why}{effect}"
+
+    def __str__(self) -> str:
+        return f"the {self.kind} of {self.path!r} ({self.url})"
+
 
 class _OwnerIndex:
     """Finds integrations by owner and rules by pusher, which SQL cannot read from their records.
@@ -177,13 +185,8 @@ class Integrations:
         warnings = []
         for one in found:
             if one.path and (why := self._problem(one, banned)):
-                effect = _effect(Callback.of(one.row)) if one.kind == CALLBACK else ""
-                stops = (
-                    f"stops for {banned.path!r}" if banned and not self._problem(one) else "stops"
-                )
-                warnings.append(
-                    f"the {one.kind} of {one.path!r} ({one.url}) {stops}: {why}{effect}"
-                )
+                only_for = banned.path if banned and not self._problem(one) else ""
+                warnings.append(one.stopping(why, only_for))
         if more := warnings[_NAMED_MAX:]:
             warnings[_NAMED_MAX:] = [f"and {len(more)} more; the lists of each kind show them"]
         return warnings

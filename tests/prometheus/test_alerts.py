@@ -239,6 +239,11 @@ def test_a_stuck_mirror_is_told(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoMirrorStuck": (15 * MINUTE, None)})
 
 
+def test_a_stalled_move_raises_an_alert(tmp_path):
+    series = node("n1") | problem("n1", "move_stalled")
+    check_alerts(tmp_path, series, {"QuorepoMoveStalled": (15 * MINUTE, None)})
+
+
 def test_only_a_url_that_has_stopped_working_alerts(tmp_path):
     series = node("n1") | problem("n1", "url_down")
     check_alerts(tmp_path, series, {"QuorepoUrlDown": (2 * MINUTE, None)})

@@ -44,7 +44,9 @@ def create(api: Api, path: str, token: str = TOKEN) -> str:
 
 
 def rename(api: Api, path: str, new_path: str, token: str = TOKEN) -> None:
-    request = repository_pb2.RenameRepositoryRequest(path=path, new_path=new_path)
+    request = repository_pb2.RenameRepositoryRequest(
+        path=path, new_path=new_path, allow_weaker=True
+    )
     api.call(api.repositories.RenameRepository, request, token)
 
 
@@ -54,7 +56,9 @@ def delete(api: Api, path: str, token: str = TOKEN) -> None:
 
 
 def undelete(api: Api, repository_id: str, path: str = "", token: str = TOKEN) -> None:
-    request = repository_pb2.UndeleteRepositoryRequest(repository_id=repository_id, path=path)
+    request = repository_pb2.UndeleteRepositoryRequest(
+        repository_id=repository_id, path=path, allow_weaker=True
+    )
     api.call(api.repositories.UndeleteRepository, request, token)
 
 

@@ -1,7 +1,7 @@
 """Tracks folder moves made after the restore point, to match restored access settings with their
 later versions.
 
-A move removes the old folder's settings, but revokes nothing. So a restored setting is compared
+A move removes grants from the old folder, but revokes nothing. So a restored setting is compared
 with its successor in the new folder. Knows only the moves that the history still has.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from quorepo.cluster.state.machine.commands import ROLES
 from quorepo.cluster.state.machine.schema.policy_kinds import FOLDER_MOVE
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
 from quorepo.v1.access_pb2 import Binding
@@ -18,7 +19,7 @@ from quorepo.v1.access_pb2 import Binding
 class _Move(NamedTuple):
     source: str
     target: str
-    revoked: set[str]  # the subjects that lost a grant in the source after the move had ended
+    revoked: set[tuple[str, str, str]]  # action, subject and scope, after the move had ended
 
 
 class LaterMoves:
@@ -40,7 +41,7 @@ class LaterMoves:
             elif action in ("revoke", "revoke below"):
                 for move in ended:
                     if scope.startswith(move.source):
-                        move.revoked.add(subject)
+                        move.revoked.add((action, subject, scope))
 
     def last_scope(self, scope: str) -> str:
         """Returns the folder to which the repositories of `scope` were last moved after the restore
@@ -59,9 +60,14 @@ class LaterMoves:
         restore point, by undoing the folder moves since then.
         """
         for source, target, revoked in reversed(self._emptied):
-            if subject not in revoked:
-                inside = (scope for scope in roles if scope.startswith(target))
-                roles = {source + one.removeprefix(target): roles[one] for one in inside} | roles
+            roles = dict(roles)
+            for scope, role in [one for one in roles.items() if one[0].startswith(target)]:
+                old = source + scope.removeprefix(target)
+                if not any(
+                    who == subject and (old == at if action == "revoke" else old.startswith(at))
+                    for action, who, at in revoked
+                ):  # the old folder keeps the grants that lower a role
+                    roles[old] = min(role, roles.get(old, role), key=ROLES.index)
         return roles
 
     def is_same_binding(self, then: bytes, later: bytes) -> bool:

@@ -11,8 +11,11 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.restrictions import all_grants_on
 from quorepo.cluster.state.machine.lookups.access import GrantRow, PolicyRow, policies_with_paths
-from quorepo.cluster.state.machine.lookups.folder_moves import folder_range
+from quorepo.cluster.state.machine.lookups.folder_moves import folder_range, unfinished_moves
 from quorepo.cluster.state.machine.schema.paths import is_temporary
+from quorepo.cluster.state.machine.schema.policy_kinds import FOLDER_MOVE
+from quorepo.cluster.state.machine.schema.recovery import uses_access
+from quorepo.internal.v1.access_pb2 import FolderMove
 
 
 def folder_grants(directory: Connection, folder: str) -> list[GrantRow]:
@@ -34,6 +37,21 @@ def repository_policies(
         (kind, *folder_range(folder)),
     )
     return policies_with_paths(directory, kind, [scope for (scope,) in rows])
+
+
+def stalled_moves(directory: Connection, since_ms: int) -> list[FolderMove]:
+    """Returns the unfinished moves that have renamed nothing and begun no stage since a time."""
+    query = (
+        "SELECT 1 FROM access_history WHERE path >= ? AND path < ? AND time_ms > ?"
+        " AND action IN ('rename', ?)"
+    )
+    return [
+        move
+        for move in (unfinished_moves(directory) if uses_access(directory) else ())
+        if not directory.execute(
+            query, (*folder_range(move.target), since_ms, f"{FOLDER_MOVE} set")
+        ).fetchone()
+    ]
 
 
 def first_restorable_path(storage: Connection, folder: str, now_ms: int) -> str:

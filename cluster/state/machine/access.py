@@ -27,6 +27,7 @@ from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import (
     BINDING,
     CREATOR,
+    FOLDER_MOVE,
     MIRROR,
     MIRROR_ASKED,
     MIRROR_STATE,
@@ -414,6 +415,10 @@ def _other_webhook_with_url(context: Context, command: access_pb2.SetPolicy) -> 
 def _store_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     key = (command.kind, command.scope, command.name)
     _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
+    if command.kind == FOLDER_MOVE and _record(context, FOLDER_MOVE, command.name, command.scope):
+        # The move is turned around. Only from level 18 does an entry expect its reverse.
+        query = "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?"
+        _write(context, query, FOLDER_MOVE, command.name, command.scope)
     if command.kind == RULE and level_reached(context) >= RULE_VERSION_LEVEL:
         record_rule_version(context, command.record)
     if command.kind == SIGN_OUT and level_reached(context) >= SIGN_OUT_LEVEL:

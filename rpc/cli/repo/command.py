@@ -461,7 +461,7 @@ def _document(repository: Repository) -> dict[str, Any]:
 @click.option(
     "--keep-expiry",
     is_flag=True,
-    help="Allow a move into another folder although the repository has an expiry.",
+    help="Accept that a repository keeps its expiry, and is deleted at its new path.",
 )
 @click.option(
     "--dry-run", is_flag=True, help="Check the move and show its effects; change nothing."
@@ -469,7 +469,7 @@ def _document(repository: Repository) -> dict[str, Any]:
 @click.option(
     "--allow-weaker",
     is_flag=True,
-    help="Move a folder although its new parents protect less, or give somebody a higher role.",
+    help="Accept that a rule or a callback ends, or that somebody gains access.",
 )
 @click.option(
     "--allow-losses",
@@ -491,7 +491,7 @@ def rename(
     """Moves a repository or a folder to another path; repositories keep their ids and history.
 
     If both paths end with a slash, the folder moves with its grants, rules, callbacks, webhooks
-    and bindings. Repeat the command to finish an interrupted move.
+    and bindings. Repeat the command to finish an interrupted move, or swap its paths to move back.
 
     Clones and fetches keep working at the old path; pushes there are refused.
 
@@ -522,13 +522,6 @@ def rename(
         sentence += f", with {', '.join([repositories, *renamed.settings])}"
     emit_done(document, settings.output, sentence)
     warn(*renamed.warnings)
-
-    is_moved = renamed.repository_id and not dry_run
-    if is_moved and path.strip("/").rpartition("/")[0] != renamed.path.rpartition("/")[0]:
-        note(
-            "warning: its own grants, rules and LFS locks stay, but it now inherits from another "
-            f"folder; see quorepo access who {shlex.quote(renamed.path)}"
-        )
 
 
 @contextlib.contextmanager

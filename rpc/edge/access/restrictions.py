@@ -46,6 +46,7 @@ class Transfer:
     gains: Sequence[Gain] = ()  # if nothing were kept
     is_partial: bool = False  # there may be more gains, but none that would be prevented
     kept: dict[str, str] = dataclasses.field(default_factory=dict)  # the target's grants
+    ended: list[GrantRow] | None = None  # the own grants of a deleted source
     excludes_creator: bool = False  # the caller can write only once it is the copy's admin
 
     async def restrict(self, repository_id: str, origin: Origin) -> None:
@@ -177,8 +178,8 @@ class Restrictions:
             ) from error
 
     def warnings(self, identity: Identity, transfer: Transfer, repository_id: str) -> list[str]:
-        """Returns warnings after a fork, move or undeletion on who stays denied and who has gained
-        access, as far as the caller may know.
+        """Returns warnings after a fork, move or undeletion on who stays denied, and on who has
+        gained access to a copy, as far as the caller may know.
         """
         others_gain = any(gain.subject != identity.account for gain in transfer.gains)
         if not (transfer.kept or others_gain or transfer.is_partial):
@@ -188,17 +189,11 @@ class Restrictions:
             if self.directory.resource(target.path) != target:  # a retry, after a rename
                 return []
             kept = self._kept_warnings(identity, transfer, target)
+            if transfer.target.repository_id:  # no copy, so the review of its path names the gains
+                return kept
             return kept + self._gain_warnings(identity, transfer, target)
         except Unavailable as error:  # the change itself is done
             return [f"could not check who has access to {target.path!r} ({error.message})"]
-
-    def preview(self, identity: Identity, transfer: Transfer) -> list[str]:
-        """Returns the warnings for a dry run of a repository's move: that denied users would stay
-        denied, and who would gain access.
-        """
-        kept = f"{transfer.target.path!r} keeps the restrictions of {_source(transfer)}"
-        gained = self._gain_warnings(identity, transfer, transfer.target)
-        return [kept, *gained] if transfer.kept else gained
 
     def first_push_warnings(self, identity: Identity, resource: Resource) -> list[str]:
         """Returns warnings for the first push to an empty repository, about the users who cannot
@@ -240,7 +235,7 @@ class Restrictions:
         is_unsealed = ended is None and not target.repository_id
         is_unsealed = is_unsealed and is_sealed(self.directory, source)
         if not (differing or ended or is_unsealed):
-            return Transfer(self, source, target)
+            return Transfer(self, source, target, ended=ended)
         subjects = {ANYONE, *(grant.subject for grant in (*differing, *(ended or ())))}
         if target.repository_id:  # a creator's grant may count in only one of the folders
             subjects.update(grant.subject for grant in rows(creator_grants, target.repository_id))
@@ -250,7 +245,7 @@ class Restrictions:
             deciding = before.deciding.values()
             before = Place.of(old, (one for one in deciding if one.role not in ("read", "write")))
         found = gains(before, Place.of(new, in_force(self.directory, grants, target)))
-        return Transfer(self, source, target, found, is_partial or is_unsealed)
+        return Transfer(self, source, target, found, is_partial or is_unsealed, ended=ended)
 
     @staticmethod
     def _keep_exclusions(transfer: Transfer) -> None:

@@ -153,6 +153,7 @@ def _problems(
         *map(Problem.of, status.backup.problems),
         *map(Problem.of, status.tier.problems),
         *_of_mirrors(status),
+        *map(_of_stalled_move, status.stalled_moves),
         *setting_problems(members),
         *pending_restarts([node for node in members if node.reachable]),
         *ssh_algorithm_problems(members),
@@ -239,6 +240,13 @@ def _verdict(problems: Iterable[Problem]) -> Verdict:
     if any(problem.stops_service for problem in problems):
         return "unavailable"
     return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
+
+
+def _of_stalled_move(paths: str) -> Problem:
+    what = f"a folder's move is unfinished, and stands still{paths and ': '}{paths}"
+    advice = f"quorepo repo rename {paths}; or swap the paths to move back"
+    unnamed = "quorepo cluster health; it names the folders to an admin of '/'"
+    return Problem(Kind.MOVE_STALLED, "warning", what, advice if paths else unnamed)
 
 
 def _of_mirrors(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:

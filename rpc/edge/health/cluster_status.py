@@ -20,10 +20,12 @@ from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import restored_voters
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.node_phase import NodePhase
+from quorepo.cluster.state.lookups.folders import stalled_moves
 from quorepo.cluster.state.lookups.members import configurations, desired_members
 from quorepo.cluster.state.machine.membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
+from quorepo.internal.v1.access_pb2 import FolderMove
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
@@ -46,6 +48,8 @@ from quorepo.v1 import cluster_pb2, tier_pb2
 _PEER_TIMEOUT_S = 1.5
 _PEER_TIMEOUT_S_MAX = 3.5  # for a far node
 _IDENTIFY_TIMEOUT_S = 1.0
+
+_STALLED_S = 300
 
 
 class ClusterStatus:
@@ -92,6 +96,16 @@ class ClusterStatus:
         """
         return self._node_reports.stuck_webhooks()
 
+    async def stalled_moves(self) -> list[FolderMove]:
+        """Returns the folders' moves that have stood still for some minutes. `take` only counts
+        them, because their paths are for their admins.
+        """
+        lookup = functools.partial(stalled_moves, since_ms=int(1000 * (time.time() - _STALLED_S)))
+        try:
+            return await self._states.in_thread(lambda: self._directory.read(lookup))
+        except Unavailable:  # the status must come without a state too
+            return []
+
     async def take(
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
@@ -126,6 +140,7 @@ class ClusterStatus:
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
             troubled_mirrors=len(self._mirror_runner.troubled_paths),
+            stalled_moves=["" for _ in await self.stalled_moves()],
             backup=backup if backup.enabled else None,
             tier=tier if tier.enabled else None,
             restored_voters=0 if has_removed else self._restored_voters,

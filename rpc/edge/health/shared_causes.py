@@ -28,7 +28,7 @@ _START_WHEN_FIXED = (
 # Their steps are commands that need a majority.
 _NEED_A_MAJORITY = frozenset({
     Kind.DRAINED, Kind.LEARNER, Kind.LEADER_MISPLACED, Kind.MIRROR_STUCK, Kind.WEBHOOK_STUCK,
-    Kind.CALLBACK_STOPPED, Kind.LOG_TIME_AHEAD,
+    Kind.CALLBACK_STOPPED, Kind.LOG_TIME_AHEAD, Kind.MOVE_STALLED,
 })  # fmt: skip
 # What cores that keep exiting, refuse each other, or all apply one entry, look like from outside.
 _SYMPTOMS = frozenset({

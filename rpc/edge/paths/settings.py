@@ -28,7 +28,7 @@ from quorepo.cluster.state.machine.schema.policy_kinds import (
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetGrant, SetPolicy
 from quorepo.internal.v1.callback_pb2 import StoredCallback
 from quorepo.internal.v1.webhook_pb2 import StoredWebhook
-from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, Trait, fields_with
+from quorepo.rpc.edge.access.rule_fields import OTHER_FIELDS, Trait, fields_with, restricts_as_much
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.webhooks.records import shown_url
 from quorepo.v1.access_pb2 import Binding
@@ -92,41 +92,74 @@ def bindings_into(directory: Connection, folder: str) -> list[PolicyRow]:
     ]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class FolderPaths:
-    """The old path (`source`) and the new path (`target`) of a folder that is being moved. Neither
-    contains the other.
+def admitting(settings: list[Setting], above: list[GrantRow]) -> list[Setting]:
+    """Returns the grants that a folder can lose without raising anybody's role: all but `none` and
+    those that lower a role. `above` has their subjects' grants on the parent folders.
     """
+    kept, found = {(grant.subject, grant.scope): grant.role for grant in above}, []
+    for one in sorted(one for one in settings if one.kind == GRANT):  # folders before contents
+        roles = (kept.get((one.name, scope)) for scope in Resource(one.scope).scopes)
+        inherited, role = next(filter(None, roles), "none"), one.grant.role
+        if role == "none" or ROLES.index(role) < ROLES.index(inherited):
+            kept[one.name, one.scope] = role
+        else:
+            found.append(one)
+    return found
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PathChange:
+    """The old path (`source`) and the new path (`target`) of a repository or a folder."""
 
     source: str
     target: str
 
-    def moved(self, path: str) -> str:
-        """Returns what a path becomes when the folder is moved; a path outside the folder is
-        unchanged.
-        """
-        return self.target + path[len(self.source) :] if path.startswith(self.source) else path
+    @property
+    def is_folder(self) -> bool:
+        """Whether the paths are those of a folder."""
+        return self.source.endswith("/")
+
+    @property
+    def back(self) -> PathChange:
+        """The change in the other direction."""
+        return PathChange(self.target, self.source)
+
+    @property
+    def parents(self) -> tuple[str, ...]:
+        """The folders above the old path, the narrowest first."""
+        return tuple(scope for scope in Resource(self.source).scopes if scope != self.source)
 
     @property
     def left(self) -> tuple[str, ...]:
-        """The parent folders that contain the moved folder's old path, but not its new one."""
-        new = Resource(self.target).scopes
-        return tuple(scope for scope in Resource(self.source).scopes[1:] if scope not in new)
+        """The folders that contain the old path, but not the new one."""
+        return tuple(scope for scope in self.parents if scope not in self.back.parents)
 
     @property
     def entered(self) -> tuple[str, ...]:
-        """The parent folders that contain the moved folder's new path, but not its old one."""
-        return FolderPaths(self.target, self.source).left
+        """The folders that contain the new path, but not the old one."""
+        return self.back.left
 
-    def missing(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
-        """Returns the access changes that copy a moving folder's rules, callbacks and grants
-        (`old`) to its new path, except those already there (`new`).
+    def contains(self, path: str) -> bool:
+        """Returns whether a path is the old one, or lies in it."""
+        return path.startswith(self.source) if self.is_folder else path == self.source
 
-        Restrictions come first. A limit that was set from a former parent gets `set_from`.
+    def moved(self, path: str) -> str:
+        """Returns what a path becomes; a path outside the source is unchanged."""
+        return self.target + path[len(self.source) :] if self.contains(path) else path
+
+    def copying(self, old: list[Setting], new: list[Setting], set_from: str) -> list[ChangeAccess]:
+        """Returns the access changes that make the rules, callbacks and grants at a folder's new
+        path (`new`) equal to those at its old path (`old`).
+
+        Restrictions come first and go last. A limit that was set from a former parent gets
+        `set_from`.
         """
-        present = {one[:3] for one in new}
-        copies = (self._copy(one, set_from) for one in _copied(old))
-        return [_storing(one) for one in sorted(copies, key=_rank) if one[:3] not in present]
+        present, changes = {one[:3]: one for one in _copied(new)}, []
+        for copy in sorted((self._copy(one, set_from) for one in _copied(old)), key=_rank):
+            stored = present.pop(copy[:3], copy._replace(record=b""))
+            if stored != copy:
+                changes.append(_replacing(stored, copy.record))
+        return changes + _removing(present.values())
 
     def differences(self, old: list[Setting], new: list[Setting]) -> list[Setting]:
         """Returns the rules, callbacks and grants that differ between a moving folder's old path
@@ -136,13 +169,38 @@ class FolderPaths:
         present = {_effect(one): one for one in _copied(new)}
         return sorted((copies | present)[key] for key in copies.keys() ^ present.keys())
 
-    def removals(self, old: list[Setting], new: list[Setting]) -> list[ChangeAccess]:
-        """Returns the access changes that remove those settings at a moved folder's old path
-        (`old`) that already have a copy at its new path (`new`). Restrictions come last.
+    def unmatched(self, old: list[Setting], new: list[Setting]) -> list[Setting]:
+        """Returns the rules, callbacks and grants at the new path (`new`) for which the old path
+        (`old`) has nothing as strict.
         """
-        present = {_effect(one) for one in _copied(new)}
-        copied = [one for one in _copied(old) if _effect(self._copy(one)) in present]
-        return [_removing(one) for one in sorted(copied, key=_rank, reverse=True)]
+        copies = {copy[:3]: copy for copy in map(self._copy, _copied(old))}
+        return [one for one in _copied(new) if not _is_as_strict(copies.get(one[:3]), one)]
+
+    def closing(
+        self, old: list[Setting], new: list[Setting], above: list[GrantRow]
+    ) -> list[ChangeAccess]:
+        """Returns the access changes after which a moved folder's old path (`old`) admits nobody,
+        but restricts as before. A grant without a copy at the new path (`new`) stays.
+        """
+        copies = set(new)
+        changes = _removing(one for one in admitting(old, above) if self._copy(one) in copies)
+        callbacks = (one for one in old if one.kind == CALLBACK and _closed(one) != one)
+        return [_replacing(one, _closed(one).record) for one in callbacks] + changes
+
+    def tightening(self, rule: Setting, rows: list[PolicyRow]) -> ChangeAccess | None:
+        """Returns the access change that copies a rule to the new path, whose rules are `rows`, if
+        that only adds restrictions there.
+        """
+        copy = self._copy(rule, self.back.parents[0])
+        stored = copy._replace(record=b"".join(one.record for one in rows if one.name == rule.name))
+        if _effect(copy) == _effect(stored) or not _is_as_strict(copy, stored):
+            return None
+
+        new, old = Rule.FromString(copy.record), Rule.FromString(stored.record)
+        if old.set_from:  # a limit from above stays one
+            new.owner = old.owner
+            new.set_from = old.set_from
+        return _replacing(stored, new.SerializeToString())
 
     def moved_webhooks(self, old: list[Setting], cursor: bytes) -> Iterator[ChangeAccess]:
         """Yields the access changes that move a folder's webhooks to its new path. Each then gets
@@ -167,7 +225,7 @@ class FolderPaths:
         for one in (one for one in new if one.kind == WEBHOOK):
             stored = StoredWebhook.FromString(one.record)
             for span in stored.spans:
-                if span.scope.startswith(self.source) and not span.until:
+                if self.contains(span.scope) and not span.until:
                     span.until = cursor
             if stored != StoredWebhook.FromString(one.record):
                 yield _replacing(one, stored.SerializeToString())
@@ -240,6 +298,23 @@ def _effect(setting: Setting) -> Setting:
     return setting
 
 
+def _closed(callback: Setting) -> Setting:
+    """Returns a callback as a moved folder leaves it: it admits no users and no unchecked push."""
+    stored = StoredCallback.FromString(callback.record)
+    stored.callback.authenticates = stored.callback.fail_open = False
+    return callback._replace(record=stored.SerializeToString())
+
+
+def _is_as_strict(one: Setting | None, other: Setting) -> bool:
+    if one is None:
+        return False
+    if one.kind == RULE:
+        return restricts_as_much(Rule.FromString(one.record), Rule.FromString(other.record))
+    if one.kind == CALLBACK:
+        return _effect(other) in (_effect(one), _effect(_closed(one)))
+    return ROLES.index(one.grant.role) <= ROLES.index(other.grant.role)
+
+
 def _summary(setting: Setting) -> str:
     """Returns the history's text for a policy, which has no secret."""
     if setting.kind == RULE:
@@ -255,22 +330,20 @@ def _summary(setting: Setting) -> str:
 def _storing(setting: Setting) -> ChangeAccess:
     if setting.kind == GRANT:
         return ChangeAccess(set_grant=SetGrant(**setting.grant._asdict()))
-    policy = SetPolicy(**setting._asdict(), summary=_summary(setting), expected_digest=_digest(b""))
-    return ChangeAccess(set_policy=policy)
+    summary = _summary(setting) if setting.record else ""
+    return ChangeAccess(set_policy=SetPolicy(**setting._asdict(), summary=summary))
 
 
 def _replacing(setting: Setting, record: bytes) -> ChangeAccess:
     change = _storing(setting._replace(record=record))
-    change.set_policy.expected_digest = _digest(setting.record)
+    if setting.kind != GRANT:
+        change.set_policy.expected_digest = _digest(setting.record)
     return change
 
 
-def _removing(setting: Setting) -> ChangeAccess:
-    if setting.kind == GRANT:
-        return ChangeAccess(set_grant=SetGrant(subject=setting.name, scope=setting.scope))
-    policy = SetPolicy(kind=setting.kind, scope=setting.scope, name=setting.name)
-    policy.expected_digest = _digest(setting.record)
-    return ChangeAccess(set_policy=policy)
+def _removing(settings: Iterable[Setting]) -> list[ChangeAccess]:
+    """Returns the removals of settings, in an order that raises no role meanwhile."""
+    return [_replacing(one, b"") for one in sorted(settings, key=_rank, reverse=True)]
 
 
 def _digest(record: bytes) -> bytes:

@@ -17,11 +17,9 @@ from quorepo.rpc.edge.grpc.services.repositories.repository_purge import Reposit
 from quorepo.rpc.edge.grpc.services.repositories.repository_updates import UpdateCalls
 from quorepo.rpc.edge.lfs.committed_files import CommittedFiles
 from quorepo.rpc.edge.paths.folder_moves import FolderMoves
-from quorepo.rpc.edge.paths.review import FolderReviews
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.checks import CheckParts, PolicyParts
-from quorepo.rpc.edge.wiring.external import ExternalParts
 from quorepo.rpc.edge.wiring.maintenance import MaintenanceParts
 from quorepo.rpc.edge.wiring.outbound import WebhookParts
 from quorepo.rpc.edge.wiring.pools import PoolParts
@@ -79,7 +77,6 @@ def repository_write_calls(
     base: BaseParts,
     replica: ReplicaParts,
     pools: PoolParts,
-    external: ExternalParts,
     access: AccessParts,
     content: ContentParts,
     policy: PolicyParts,
@@ -95,9 +92,7 @@ def repository_write_calls(
     )
     return [
         _creation_calls(config, base, replica, access, content, policy, checks, writes, creation),
-        _update_calls(
-            base, replica, external, access, content, policy, checks, writes, creation, webhooks
-        ),
+        _update_calls(base, replica, access, content, policy, checks, writes, webhooks),
         _deletion_calls(base, replica, access, content, policy, checks, writes, creation, purges),
         _maintenance_calls(config, base, replica, pools, access, writes, maintenance, purges),
     ]
@@ -141,13 +136,11 @@ def _creation_calls(
 def _update_calls(
     base: BaseParts,
     replica: ReplicaParts,
-    external: ExternalParts,
     access: AccessParts,
     content: ContentParts,
     policy: PolicyParts,
     checks: CheckParts,
     writes: WriteParts,
-    creation: CreationParts,
     webhooks: WebhookParts,
 ) -> UpdateCalls:
     folder_moves = FolderMoves(
@@ -160,13 +153,13 @@ def _update_calls(
         reads=replica.reads,
         repositories=writes.repositories,
         repository_rules=checks.repository_rules,
-        reviews=FolderReviews(replica.directory, access.guard, external.owners),
+        reviews=policy.path_reviews,
     )
     return UpdateCalls(
         access_changes=access.access_changes,
         core=base.core,
-        expiries=creation.expiries,
         folder_moves=folder_moves,
+        path_reviews=policy.path_reviews,
         folder_targets=policy.folder_targets,
         guard=access.guard,
         quotas=checks.quotas,
@@ -196,6 +189,7 @@ def _deletion_calls(
     return DeletionCalls(
         expiries=creation.expiries,
         guard=access.guard,
+        path_reviews=policy.path_reviews,
         purges=purges,
         reads=replica.reads,
         retries=writes.retries,

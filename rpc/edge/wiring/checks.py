@@ -12,6 +12,7 @@ from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
 from quorepo.rpc.edge.integrations import Integrations
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
+from quorepo.rpc.edge.paths.review import PathReviews
 from quorepo.rpc.edge.wiring.access import AccessParts
 from quorepo.rpc.edge.wiring.base import BaseParts, ReplicaParts
 from quorepo.rpc.edge.wiring.external import ExternalParts
@@ -35,6 +36,7 @@ class PolicyParts:
 
     restrictions: Restrictions
     integrations: Integrations
+    path_reviews: PathReviews
     path_warnings: PathWarnings
     folder_targets: FolderTargets
     minter: Minter
@@ -50,6 +52,9 @@ def wire_policy(
         access.access_changes, replica.directory, access.guard, replica.states
     )
     integrations = Integrations(replica.directory, external.owners)
+    path_reviews = PathReviews(
+        replica.directory, access.guard, integrations, external.owners, replica.states
+    )
     path_warnings = PathWarnings(replica.directory, integrations)
     folder_targets = FolderTargets(replica.directory, access.guard, access.visible_repositories)
     minter = Minter(
@@ -60,7 +65,9 @@ def wire_policy(
         advertise=config.advertise,
         git=config.git,
     )
-    return PolicyParts(restrictions, integrations, path_warnings, folder_targets, minter)
+    return PolicyParts(
+        restrictions, integrations, path_reviews, path_warnings, folder_targets, minter
+    )
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -93,8 +93,8 @@ def wire_api(
     """
     ref_writes = ref_write_parts(config, base, replica, access, content, checks, writes)
     repository_writes = repository_write_calls(
-        config, base, replica, pools, external, access, content, policy, checks, writes, creation,
-        webhooks, maintenance,
+        config, base, replica, pools, access, content, policy, checks, writes, creation, webhooks,
+        maintenance,
     )  # fmt: skip
     access_calls = _access_calls(base, replica, external, access, policy)
     transfers = TransferService(

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 from quorepo.cluster.groups import GROUP_STORAGE
-from quorepo.cluster.state.lookups.undo import log_time_ms
 from quorepo.cluster.state.machine.expiries import LIFE_MS_MAX
 from quorepo.cluster.state.machine.lookups.expiries import expiries_of
 from quorepo.internal.v1 import log_pb2
@@ -20,8 +17,7 @@ from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
-from quorepo.storage.errors import InvalidArgument, PermissionDenied, Rejected
-from quorepo.storage.names import last_argument
+from quorepo.storage.errors import InvalidArgument, PermissionDenied
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -61,39 +57,6 @@ class RepositoryExpiries:
         folders = reversed(Resource(path).scopes)
         widest = next((f for f in folders if self.guard.may(identity, "admin", Resource(f))), "")
         return log_pb2.End(in_ms=math.ceil(in_s * 1000), admin_of=widest)
-
-    async def check_move(
-        self, repository_id: str, path: str, new_path: str, *, is_deleted: bool = False
-    ) -> None:
-        """Raises Rejected if a rename or an undeletion would move a repository that is due to
-        expire into another folder, whose users would not expect that.
-        """
-        if Resource(path).scopes == Resource(new_path).scopes:
-            return
-        rows = await self.states.in_group(
-            GROUP_STORAGE, lambda c: expiries_of(c, [repository_id], is_living=not is_deleted)
-        )
-        if not rows:
-            return
-        end_ms = rows[repository_id].end_ms
-        if is_deleted and end_ms <= await self._now_ms():  # the undeletion drops it
-            return
-
-        deleted = f"be deleted at {datetime.fromtimestamp(end_ms // 1000, UTC):%Y-%m-%d %H:%M} UTC"
-        removal = "quorepo repo expire --in never"
-        option = "pass --keep-expiry (keep_expiry in the API)"
-        next_step = f"{option}, or first run `{removal} {last_argument(path)}`"
-        if is_deleted:
-            next_step = f"{option}; `{removal} {last_argument(new_path)}` then removes it"
-        raise Rejected(
-            f"{path!r} has an expiry, and would {deleted} in its new folder too",
-            unchanged=True,
-            next_step=next_step,
-        )
-
-    async def _now_ms(self) -> int:
-        """Estimates the log time of the next entry. Log time stands still on an idle cluster."""
-        return max(await self.states.in_group(GROUP_STORAGE, log_time_ms), int(1000 * time.time()))
 
     async def set(
         self, origin: Origin, view: RepositoryView, expiry: log_pb2.End, timeout_s: float

@@ -175,12 +175,12 @@ class RepositoryRules:
         if view.path == new_path:  # a retry, or there is nothing to rename: apply decides which
             return None
         source = Resource(view.path, view.repository_id)
-        self._check_move(source, new_path)
+        self.check_move(source, new_path)
         callbacks = self._callbacks_at_rename(source, new_path)
         if not is_dry_run:
             await self._ask_about_rename(callbacks, origin, source, new_path)
         await self._check_arrival(origin, view, new_path, is_fork=False, is_dry_run=is_dry_run)
-        transfer = self._check_move(source, new_path)  # rights and rules may have changed
+        transfer = self.check_move(source, new_path)  # rights and rules may have changed
         if self._callbacks_at_rename(source, new_path) != callbacks:
             raise Unavailable(
                 f"the callbacks of {view.path!r} changed concurrently; it was not renamed",
@@ -373,7 +373,7 @@ class RepositoryRules:
         if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
             raise RefsRefused(checks.refused)
 
-    def _check_move(self, source: Resource, new_path: str) -> Transfer:
+    def check_move(self, source: Resource, new_path: str) -> Transfer:
         """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
         required_request().require("admin", source)
         required_request().require("create", Resource(new_path))

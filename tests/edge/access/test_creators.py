@@ -51,11 +51,10 @@ def test_an_explicit_grant_outlasts_the_membership_and_only_it_is_listed(
 
 def test_a_move_says_when_the_creator_loses_or_regains_the_role(api, client, team, creator):
     app, moved = f"{team}/app", f"{team}-other/app"
-    [warning] = client.repositories.rename(app, moved).warnings
-    assert f"`quorepo access grant {creator.user} admin {moved}`" in warning
+    assert f"{creator.user} loses the role admin" in client.repositories.rename(app, moved).warnings
     assert not can_fetch(api, moved, creator.token)
-    [warning] = client.repositories.rename(moved, app).warnings
-    assert f"{creator.user} (admin)" in warning
+    back = client.repositories.rename(moved, app, allow_weaker=True)
+    assert f"{creator.user} gains the role admin" in back.warnings
 
 
 def test_a_fork_keeps_out_the_creator_who_was_excluded_from_its_folder(api, team):

@@ -133,10 +133,10 @@ def test_a_retry_is_not_told_that_nothing_changed_once_the_folder_is_in_use(api,
     assert raised.value.conclusion == "applied"
 
 
-def test_a_move_names_the_rules_that_stop_applying(admin, org, app):
-    for path in (f"{org}/", f"{org}/team/", app):
+def test_a_rule_ends_only_if_no_equal_one_remains(admin, org, app):
+    for path in (f"{org}/", f"{org}/team/"):
         admin.rules.set(path, "main", no_force=True)
+    admin.rules.set(f"{org}/team/", "next", no_force=True)
     assert not admin.repositories.rename(app, f"{app}2").warnings
-    assert admin.repositories.rename(f"{app}2", f"{org}/archive/app").warnings == (
-        f"rule 'main' on '{org}/team/' no longer applies to '{org}/archive/app'",
-    )
+    moved = admin.repositories.rename(f"{app}2", f"{org}/archive/app", allow_weaker=True)
+    assert moved.warnings == (f"rule 'next' on '{org}/team/' no longer applies",)

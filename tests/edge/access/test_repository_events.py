@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import random
+from functools import partial
 
 import pytest
 from support.access import add_user, grant, unique
@@ -135,7 +136,7 @@ def test_a_rename_names_each_path_only_to_its_readers(api, admin, connect, team,
     )
     admin.repositories.create(old)
     grant(api, early.user, "read", old)
-    admin.repositories.rename(old, new)
+    admin.repositories.rename(old, new, allow_weaker=True)
     grant(api, late.user, "read", new)
 
     def seen_by(user):
@@ -193,8 +194,14 @@ def test_events_keep_the_list_of_repositories(
         lambda path, _: repositories.create(path),
         lambda path, _: work.git("push", api.under_test.url(path), "main", check=False),
         lambda path, _: admin.imports.from_bundle(path, chance.choice(bundles)),
-        lambda path, _: deleted and repositories.undelete(deleted.pop(), path=path),
-        *(restore, repositories.fork, *[repositories.rename, delete] * 3),
+        lambda path, _: (
+            deleted and repositories.undelete(deleted.pop(), path=path, allow_weaker=True)
+        ),
+        *(
+            restore,
+            repositories.fork,
+            *[partial(repositories.rename, allow_weaker=True), delete] * 3,
+        ),
     ]
     for _ in range(8):
         for _ in range(15):

@@ -198,10 +198,7 @@ def test_warnings_name_only_what_the_caller_may_list(api, run, team, app):
     assert "gives others a higher role" in said
     assert "@" not in said
     assert gainer.user not in said + run("repo", "fork", app, f"{team}/open/b", token=writer.token)
-    for command in "fork", "rename":
-        assert f"gives {gainer.user} (read) a" in run(
-            "repo", command, app, f"{team}/open/{command}"
-        )
+    assert f"gives {gainer.user} (read) a" in run("repo", "fork", app, f"{team}/open/fork")
 
 
 def test_an_unrestricted_fork_or_push_takes_two_entries_and_says_nothing(api, run, team):
@@ -268,8 +265,8 @@ def test_a_move_names_the_webhook_whose_owner_is_no_admin_there(api, endpoint, t
     grant(api, lead.user, "write", f"{team}-other/")
     with Client(endpoint, token=lead.token) as user:
         user.webhooks.add(app, hook, secret=SECRET)
-        [warning] = user.repositories.rename(app, f"{team}-other/app").warnings
-    assert "is no longer an admin" in warning
+        warnings = user.repositories.rename(app, f"{team}-other/app").warnings
+    assert "is no longer an admin" in warnings[0]
 
 
 def test_commands_name_the_bindings_that_pass_to_another_repository(api, client, run, team, app):
@@ -284,7 +281,7 @@ def test_commands_name_the_bindings_that_pass_to_another_repository(api, client,
     assert named("rename", app, f"{team}/old") == ["exact"]
     assert named("create", app) == ["exact"]
     assert named("delete", app, "--yes") == ["exact"]
-    assert named("undelete", app, "--to", f"{app}lication") == ["exact", "longer"]
+    assert named("undelete", app, "--to", f"{app}lication", "--allow-weaker") == ["longer", "exact"]
     assert named("rename", f"{team}/old", f"{team}-other/app") == ["folder"]
     assert named("fork", f"{team}-other/app", f"{team}/fork") == ["folder"]
     assert named("fork", f"{team}/fork", f"{team}/fork2") == []
@@ -306,6 +303,8 @@ def test_a_move_keeps_the_none_of_its_old_folder(api, client, run, team):
         client.repositories.rename(secret, f"{team}/taken")
     assert not list(client.access.list(secret))
 
-    assert f"`quorepo access revoke {reader.user} {moved}`" in run("repo", "rename", secret, moved)
+    assert f"`quorepo access revoke {reader.user} {moved}`" in run(
+        "repo", "rename", secret, moved, "--allow-weaker"
+    )
     reading = [can_fetch(api, moved, user.token) for user in (reader, creator, invited)]
     assert reading == [False, False, True]

@@ -145,12 +145,12 @@ def test_admins_see_a_repository_only_for_its_time_below_their_path(api, team):
     admins = {path: add_user(api, "admin", path[:-3]).token for path in (old, new, last)}
     with connect(api) as client:
         repository_id = create(api, old)
-        client.repositories.rename(old, new)
+        client.repositories.rename(old, new, allow_weaker=True)
         next_millisecond()
         client.repositories.delete(new)
         assert [r.action for r in audit(api, new, admins[new])] == ["rename", "delete"]
         next_millisecond()
-        client.repositories.undelete(repository_id, path=last)
+        client.repositories.undelete(repository_id, path=last, allow_weaker=True)
     expected = {old: ["create", "rename"], new: ["delete", "rename"], last: ["undelete"]}
     for path, token in admins.items():
         for asked in (path, path[:-3]):

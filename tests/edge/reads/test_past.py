@@ -380,7 +380,7 @@ def test_a_running_read_ends_with_the_right_to_the_past(api, client, repo, monke
 def test_only_an_admin_of_everything_publishes_a_past(api, client, endpoint, repo, team):
     client.repositories.update(repo.path, past_open=True)
     grant(api, "@anyone", "read", f"{team}/")
-    repo.path = client.repositories.rename(repo.path, f"{team}/app").path
+    repo.path = client.repositories.rename(repo.path, f"{team}/app", allow_weaker=True).path
     anonymous = re.sub("//.*@", "//", repo.url("1.1"))
     assert "could not read Username" in git("ls-remote", anonymous, check=False).stderr
     assert not client.repositories.get(repo.path).past_open

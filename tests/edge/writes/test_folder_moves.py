@@ -1,6 +1,7 @@
 """A folder moves with its settings, and none of its repositories is less protected meanwhile."""
 
 import asyncio
+import contextlib
 import itertools
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -9,27 +10,34 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 from support.access import add_user, can_fetch, push_tag, unique
+from support.callbacks import NO, YES, serving_hook
+from support.callbacks import SECRET as HOOK_SECRET
 from support.edge import TOKEN
 from support.grpc_api import serving_api
+from support.http_backend import backend, bare_clone
+from support.importing import begin, end_of, hanging
+from support.levels import raise_level, starting_at
+from support.moves import OPEN, bind, change
 from support.waiting import eventually
 from support.webhook_receiver import SECRET, receiving
 
 import quorepo
 from quorepo import errors
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.cluster.state.machine.lookups import access
-from quorepo.internal.v1.access_pb2 import ChangeAccess, FolderMove, SetIssuer, SetPolicy
+from quorepo.internal.v1.access_pb2 import FolderMove, SetGrant
 from quorepo.rpc.cli.repo.command import rename
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.edge.callbacks.records import callbacks_on
+from quorepo.rpc.edge.health import cluster_status
+from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.paths import folder_moves
-from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.webhooks import dispatch, outbox
 from quorepo.rpc.edge.webhooks.routing import Routing
 from quorepo.storage.errors import StorageFull
 from quorepo.types import MirrorFolder
-from quorepo.v1.access_pb2 import Binding, Issuer
+from quorepo.v1.cluster_pb2 import GetStatusRequest
 
-OPEN = {"allow_http": True, "allow_private": True}
 UNCALLED = "http://127.0.0.1:4399/never-called"
 
 
@@ -88,8 +96,27 @@ def enters(stage):
     return condition
 
 
+def removes_grant(command):
+    grant = command.change_access.set_grant
+    return grant.subject and not grant.role
+
+
 def fail():
     raise StorageFull("the disk is full", unchanged=True)
+
+
+@pytest.fixture
+def halfway(client, old, new, before_entries, monkeypatch):
+    """Returns a function that moves `old` until only `app` has left it."""
+    monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
+    monkeypatch.setattr(folder_moves, "_BOTH_HALVES_S", 0)
+
+    def move(target=new, **options):
+        before_entries(once(lambda command: command.rename_path.path == f"{old}sub/lib", fail))
+        with pytest.raises(errors.ApiError, match=f"'{old}sub/lib' has not moved"):
+            client.repositories.rename(old, target, **options)
+
+    return move
 
 
 def paths(client, folder):
@@ -105,28 +132,6 @@ def grants(api, folder):
     rows = edge.replica.directory.many_rows(access.grants_below, folder, "", ("", ""), -1)
     found = api.under_test.do(rows)
     return {(row.subject, path.removeprefix(folder), row.role) for row, path in found}
-
-
-def change(api, **kind):
-    proposal = api.under_test.edge.access.access_changes.propose(
-        ChangeAccess(**kind), Origin.of_node("admin")
-    )
-    api.under_test.do(proposal)
-
-
-def bind(api, *repositories):
-    """Stores a binding, and returns a function that reads its paths."""
-    issuer, directory = unique("ci"), api.under_test.edge.replica.directory
-    change(api, set_issuer=SetIssuer(name=issuer, record=Issuer(name=issuer).SerializeToString()))
-    record = Binding(name="b", repositories=repositories).SerializeToString()
-    change(api, set_policy=SetPolicy(kind="binding", scope="/", name=f"{issuer}/b", record=record))
-
-    def read():
-        rows = api.under_test.do(directory.many_rows(access.policies_on, "binding", ("/",)))
-        [row] = [row for row in rows if row.name == f"{issuer}/b"]
-        return list(Binding.FromString(row.record).repositories)
-
-    return read
 
 
 def as_user(endpoint, user):
@@ -149,16 +154,16 @@ def test_folder_moves_with_its_settings(api, client, old, new):
 
     for _retry in range(2):
         moved = client.repositories.rename(old, new, request_id=request_id)
-        assert (moved.path, moved.repository_count, moved.warnings) == (new, 2, ())
+        assert (moved.path, moved.repository_count) == (new, 2)
     assert paths(client, new) == ["app", "sub/lib"]
     assert grants(api, new) == before
     assert [rule.path for rule in rules(client, new)] == [new, f"{new}sub/"]
     assert binding() == [f"{new}app", "other/"]
-    [callback] = callbacks_on(api.under_test.edge.replica.directory, (f"{old}sub/", f"{new}sub/"))
+    [callback] = callbacks_on(api.under_test.edge.replica.directory, (f"{new}sub/",))
     assert (callback.scope, callback.secret) == (f"{new}sub/", SECRET)
-    assert not any([paths(client, old), rules(client, old), grants(api, old)])
+    assert (paths(client, old), grants(api, old)) == ([], {(user.user, "sub/", "none")})
     with pytest.raises(errors.NotFound):
-        client.repositories.rename(old, unique("third") + "/")
+        client.repositories.rename(unique("unused") + "/", unique("third") + "/")
 
 
 def test_move_interrupted_at_every_step_protects_and_finishes(
@@ -191,7 +196,7 @@ def test_move_interrupted_at_every_step_protects_and_finishes(
 
     assert failures > 8
     assert paths(client, new) == ["app", "sub/lib"]
-    assert not any([rules(client, old), grants(api, old)])
+    assert grants(api, old) == {(user.user, "sub/", "none")}
 
 
 def test_concurrent_attempts_finish_one_move(api, client, old, new, monkeypatch):
@@ -207,7 +212,7 @@ def test_concurrent_attempts_finish_one_move(api, client, old, new, monkeypatch)
     with ThreadPoolExecutor() as pool:
         assert list(pool.map(move, range(3))) == [2] * 3
     assert (grants(api, new), len(rules(client, new))) == (before, 4)
-    assert not any([rules(client, old), grants(api, old)])
+    assert not grants(api, old)
 
 
 def test_command_reports_the_plan_and_an_unfinished_move(endpoint, old, new, before_entries):
@@ -232,32 +237,365 @@ def test_repository_created_during_the_move_goes_along(client, old, new, before_
     create = lambda: client.repositories.create(f"{old}a-late")  # noqa: E731
     before_entries(once(enters(FolderMove.STAGE_CLEARING), create))
     assert client.repositories.rename(old, new).repository_count == 3
-    assert not any([paths(client, old), rules(client, old)])
+    assert not paths(client, old)
 
 
-def test_repository_created_while_clearing_keeps_the_rules(client, old, new, before_entries):
+def ends(command):
+    policy = command.change_access.set_policy
+    return policy.kind == "folder move" and not policy.record
+
+
+@pytest.mark.parametrize("moment", [removes_grant, ends])
+def test_repository_created_while_clearing_goes_along(
+    api, client, endpoint, old, new, before_entries, moment
+):
+    add_user(api, "read", old)
+    creator = add_user(api, "write", old if moment is removes_grant else "/")
+    with as_user(endpoint, creator) as own:
+        before_entries(once(moment, lambda: own.repositories.create(f"{old}late")))
+        assert client.repositories.rename(old, new).repository_count == 3
+    assert client.access.check(creator.user, f"{new}late").role == "admin"
+    assert not any([paths(client, old), grants(api, old)])
+
+
+def test_late_repository_that_cannot_move_is_named_and_keeps_its_creator(
+    api, client, endpoint, old, new, before_entries
+):
+    creator = add_user(api, "write", old)
+    with as_user(endpoint, creator) as own:
+        create = lambda: own.repositories.create(f"{old}late", expires_in_s=3600)  # noqa: E731
+        before_entries(once(removes_grant, create))
+        with pytest.raises(errors.ApiError, match=f"'{old}late' has not moved") as stopped:
+            client.repositories.rename(old, new)
+    assert stopped.value.reason == "MOVE_UNFINISHED"
+    assert push_tag(api, f"{old}late", creator.token)[0]
+    assert client.repositories.rename(old, new, keep_expiry=True).repository_count == 3
+
+
+def test_admin_of_only_the_target_takes_no_late_repository(
+    api, client, endpoint, old, new, before_entries
+):
+    lead = add_user(api, "admin", old)
+    before_entries(once(ends, fail))
+    with pytest.raises(errors.ApiError):
+        client.repositories.rename(old, new)
+    client.repositories.create(f"{old}others")
+    with as_user(endpoint, lead) as leads, pytest.raises(errors.ApiError) as stopped:
+        leads.repositories.rename(old, new)
+    assert "others" not in str(stopped.value)
+    assert paths(client, old) == ["others"]
+
+
+@pytest.mark.parametrize("step", ["reserve_path", "creator's grant"])
+def test_creation_that_a_whole_move_overtakes_locks_nobody_out(
+    api, client, endpoint, old, new, monkeypatch, step
+):
+    creator, edge = add_user(api, "write", old), api.under_test.edge
+    move = once(bool, lambda: client.repositories.rename(old, new))
+    owner, name = edge.base.core, "propose"
+    if step != "reserve_path":
+        owner, name = edge.access.access_changes, "make_creator_admin"
+    real = getattr(owner, name)
+
+    async def late(*arguments, **named):
+        if name != "propose" or arguments[1].HasField(step):
+            await asyncio.to_thread(move, True)
+        return await real(*arguments, **named)
+
+    monkeypatch.setattr(owner, name, late)
+    with as_user(endpoint, creator) as own, contextlib.suppress(errors.PermissionDenied):
+        own.repositories.create(f"{old}late")
+
+    assert paths(client, old) == []
+    if step != "reserve_path":
+        assert client.access.check(creator.user, f"{new}late").role == "admin"
+
+
+def test_import_that_ends_after_the_move_is_as_protected_as_before(api, client, work, tmp_path):
+    top = unique("top") + "/"
+    old, new = f"{top}secret/", f"{top}private/"
+    lowered, ruled, asked = (add_user(api, "write", top) for _ in range(3))
+    admitted = add_user(api, "write", old)
+    client.access.grant("@anyone", "read", top)
+    client.access.grant("@anyone", "none", old)
+    client.access.grant(lowered.user, "read", old)
+    client.rules.set(old, "*", pushers=["admin", lowered.user, asked.user, admitted.user])
+    work.commit("first")
+    bare_clone(work.path, tmp_path / "served" / "app.git")
+
+    with serving_hook() as hook, backend(tmp_path / "served") as source:
+        hook.answer = lambda question: NO if question["user"] == asked.user else YES
+        client.callbacks.set(old, hook.url, secret=HOOK_SECRET, fail_open=True)
+        has_begun, proceed = hanging(source)
+        operation = begin(api, f"{old}app", source.url("app.git"))
+        assert has_begun.wait(60)
+        [warning] = client.repositories.rename(old, new).warnings
+        assert "keeps its rules" in warning
+        proceed.set()
+        end_of(api, operation)
+
+        assert can_fetch(api, f"{old}app", lowered.token)
+        assert not any(can_fetch(api, f"{old}app", token) for token in ("", admitted.token))
+        assert not any(push_tag(api, f"{old}app", one.token)[0] for one in (lowered, ruled, asked))
+    assert not push_tag(api, f"{old}app", asked.token)[0]  # the callback is down
+
+
+def test_old_folder_keeps_only_the_grants_that_still_lower_a_role(api, client, old, new):
+    outer, inner = add_user(api, "write", "/"), add_user(api, "write", old)
+    for user in outer, inner:
+        client.access.grant(user.user, "read", f"{old}sub/")
+    client.callbacks.set(old, UNCALLED, secret=SECRET, authenticates=True)
+    client.repositories.rename(old, new)
+    assert grants(api, old) == {(outer.user, "sub/", "read")}
+    assert [one.authenticates for one in client.callbacks.list(old)] == [False]
+
+    assert client.repositories.rename(new, old).repository_count == 2
+    assert [one.authenticates for one in client.callbacks.list(old)] == [True]
+    client.callbacks.remove(old)
+
+
+def test_folder_moves_back_with_the_settings_that_it_has_by_then(api, client, old, new):
+    lifted, excluded = add_user(api, "read", "/"), add_user(api, "read", "/")
+    for user in lifted, excluded:
+        client.access.grant(user.user, "none", old)
     client.rules.set(old, "main", no_force=True)
+    client.repositories.create(f"{old}gone")
+    client.repositories.delete(f"{old}gone")
+    client.repositories.rename(old, new, allow_losses=True)
+    client.rules.set(new, "main", no_force=True, no_delete=True)
+    client.repositories.rename(new, old)
+    assert [rule.no_delete for rule in rules(client, old)] == [True]
 
-    def removes_rule(command):
-        policy = command.change_access.set_policy
-        return (policy.kind, policy.scope) == ("rule", old)
-
-    before_entries(once(removes_rule, lambda: client.repositories.create(f"{old}late")))
-    [warning] = client.repositories.rename(old, new).warnings
-    assert "got a repository" in warning
-    assert paths(client, old) == ["late"]
-    assert rules(client, old)
+    client.access.revoke(lifted.user, old)
+    client.repositories.create(f"{new}late")
+    with pytest.raises(errors.ApiError, match=f"{lifted.user} .* ends; .*late' gets the folder"):
+        client.repositories.rename(old, new, allow_losses=True)
+    client.repositories.rename(old, new, allow_losses=True, allow_weaker=True)
+    assert grants(api, new) == {(excluded.user, "", "none")}
 
 
-def test_revocation_during_the_move_is_not_lost(api, client, old, new, before_entries):
+def test_move_back_replaces_no_limit_of_a_higher_admin(api, client, endpoint, old):
+    source, target = f"{old}sub/", f"{old}other/"
+    with as_user(endpoint, add_user(api, "admin", old)) as tenant:
+        tenant.repositories.rename(source, target)
+        client.rules.set(source, "*", max_repositories=5)
+        with pytest.raises(errors.PermissionDenied, match="only an admin of '/'"):
+            tenant.repositories.rename(target, source, allow_weaker=True)
+
+
+def test_setting_whose_new_path_would_be_too_long_refuses_the_move(api, client, old):
+    add_user(api, "read", old + "/".join(["x" * 200] * 5) + "/")
+    with pytest.raises(errors.InvalidArgument, match="at most 1024"):
+        client.repositories.rename(old, unique("n" * 40) + "/")
+
+
+def test_move_turns_around_at_every_step(api, client, old, new, before_entries, monkeypatch):
+    monkeypatch.setattr(folder_moves, "_AT_ONCE", 1)
+    user, target = add_user(api, "write", old), f"{new}in/"
+    client.access.grant(user.user, "none", f"{old}sub/")
+    client.rules.set(old, "main", no_force=True)
+    hook = client.webhooks.add(old, UNCALLED, secret=SECRET)
+    binding, before = bind(api, f"{old}app"), grants(api, old)
+
+    for failing in itertools.count(1):
+        steps = itertools.count()
+        before_entries(lambda _, steps=steps, failing=failing: next(steps) == failing and fail())
+        with contextlib.suppress(errors.ApiError):
+            client.repositories.rename(old, target)
+            break
+        client.repositories.rename(target, old)
+
+        assert (paths(client, old), grants(api, old)) == (["app", "sub/lib"], before)
+        assert grants(api, target) <= {(user.user, "sub/", "none")}
+        assert (binding(), [one.id for one in client.webhooks.list(old)]) == (
+            [f"{old}app"],
+            [hook.id],
+        )
+    assert failing > 8
+    client.webhooks.remove(target, hook.id)
+
+
+def test_turning_around_needs_an_option_only_for_what_began_at_the_target(
+    client, old, new, halfway
+):
+    client.rules.set(new, "main", no_force=True)
+    halfway(f"{new}in/")
+    client.repositories.create(f"{new}in/own")
+    with pytest.raises(errors.ApiError, match="--allow-weaker"):
+        client.repositories.rename(f"{new}in/", old)
+
+    client.repositories.rename(f"{new}in/own", f"{new}own")
+    assert client.repositories.rename(f"{new}in/", old).repository_count == 2
+    assert client.repositories.rename(old, unique("third") + "/").repository_count == 2
+
+
+def test_request_whose_move_is_turned_around_reports_no_success(api, client, old, new, monkeypatch):
+    core, turn = (
+        api.under_test.edge.base.core,
+        once(bool, lambda: client.repositories.rename(new, old)),
+    )
+    propose = core.propose
+
+    async def overtaken(group, command, *arguments, **named):
+        if enters(FolderMove.STAGE_MOVING)(command):
+            await asyncio.to_thread(turn, True)
+        return await propose(group, command, *arguments, **named)
+
+    monkeypatch.setattr(core, "propose", overtaken)
+    with pytest.raises(errors.ApiError, match=r"turned the move .* around"):
+        client.repositories.rename(old, new)
+    assert paths(client, old) == ["app", "sub/lib"]
+
+
+def test_move_turns_around_only_after_the_upgrade(tmp_path):
+    with (
+        starting_at(BASE_LEVEL),
+        serving_api(tmp_path / "data", callbacks=OPEN) as api,
+        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
+        serving_hook() as hook,
+    ):
+        hook.answer = lambda asked: NO
+        client.repositories.create("old/app")
+        client.callbacks.set("old/app", hook.url, secret=HOOK_SECRET, renames=True)
+        with pytest.raises(errors.ApiError, match="is unfinished"):
+            client.repositories.rename("old/", "new/")
+        with pytest.raises(errors.ApiError) as refused:
+            client.repositories.rename("new/", "old/")
+        assert refused.value.metadata["needs_level"] == "18"
+
+        raise_level(api.under_test)
+        assert client.repositories.rename("new/", "old/").repository_count == 1
+
+
+def test_health_names_a_move_that_stands_still_to_its_admins(
+    api, client, endpoint, old, new, halfway, monkeypatch
+):
+    def stalled(caller):
+        problems = assess(caller.call(GetStatusRequest(this_node_only=True))).problems
+        return [one.what for one in problems if one.kind == "move_stalled"]
+
+    halfway()
+    assert not stalled(client)
+
+    monkeypatch.setattr(cluster_status, "_STALLED_S", -60)
+    assert f"{old} {new}" in str(stalled(client))
+    with as_user(endpoint, add_user(api, "read", "/")) as reader:
+        assert stalled(reader)
+        assert old not in str(stalled(reader))
+    client.repositories.rename(old, new)
+    assert old not in str(stalled(client))
+
+
+TAKING_AWAY = {
+    "revoke": lambda client, user, half: client.access.revoke(user, half),
+    "below": lambda client, user, half: client.access.revoke(user, half, all_below=True),
+    "lower": lambda client, user, half: client.access.grant(user, "read", half),
+    "none": lambda client, user, half: client.access.grant(user, "none", half),
+    "rule": lambda client, _, half: client.rules.set(half, "refs/tags/*", pushers=["admin"]),
+    "stricter rule": lambda client, _, half: client.rules.set(
+        half, "*", protected_files=["/a", "/b"], pushers=["admin"]
+    ),
+}
+
+
+@pytest.mark.parametrize("half", ["old", "new"])
+@pytest.mark.parametrize("name", TAKING_AWAY)
+def test_restriction_reaches_both_halves(api, client, old, new, halfway, name, half):
+    user = add_user(api, "write", old)
+    if name == "stricter rule":
+        client.rules.set(
+            old, "*", protected_files=["/a"], file_editors=[], pushers=["admin", user.user]
+        )
+    halfway()
+    assert client.access.check(user.user, f"{new}app").role == "write"
+
+    TAKING_AWAY[name](client, user.user, old if half == "old" else new)
+
+    assert not any(push_tag(api, path, user.token)[0] for path in (f"{new}app", f"{old}sub/lib"))
+    assert client.repositories.rename(old, new).repository_count == 2
+
+
+def test_revocation_below_a_parent_reaches_the_moved_half_but_not_its_parents(
+    api, client, old, new, before_entries
+):
+    user = add_user(api, "write", f"{old}sub/")
+    client.access.grant(user.user, "admin", f"{old}sub/lib")
+    for folder in old, new, f"{new}other/":
+        client.access.grant(user.user, "read", folder)
+    before_entries(once(ends, fail))
+    with pytest.raises(errors.ApiError):
+        client.repositories.rename(f"{old}sub/", f"{new}sub/")
+
+    assert client.access.revoke(user.user, old, all_below=True).revoked_count == 3
+    assert grants(api, new) == {(user.user, "", "read"), (user.user, "other/", "read")}
+    client.repositories.rename(f"{old}sub/", f"{new}sub/", allow_weaker=True)
+
+
+def test_grant_that_clearing_has_removed_can_still_be_revoked(
+    api, client, old, new, before_entries
+):
+    user = add_user(api, "write", old)
+    before_entries(once(ends, lambda: client.access.revoke(user.user, old)))
+    client.repositories.rename(old, new)
+    assert not grants(api, new)
+
+
+def test_revocation_raises_no_role_in_the_other_half(api, client, old, new, halfway):
+    user = add_user(api, "write", new)
+    client.access.grant(user.user, "read", old)
+    halfway(f"{new}in/")
+    client.access.revoke(user.user, old)
+    assert not can_fetch(api, f"{new}in/app", user.token)
+
+
+def test_copy_that_overtakes_its_revocation_is_removed(api, client, old, new, before_entries):
     user = add_user(api, "read", old)
-    before_entries(once(is_rename, lambda: client.access.revoke(user.user, old)))
-    with pytest.raises(errors.ApiError, match=f"only one of the folders has .*{user.user}"):
+    copies = lambda command: command.change_access.set_grant.subject == user.user  # noqa: E731
+    before_entries(once(copies, lambda: client.access.revoke(user.user, old)))
+    client.repositories.rename(old, new)
+    assert not grants(api, new)
+
+
+WIDENING = {
+    "lifted none": lambda client, user, old: client.access.revoke(user, f"{old}sub/"),
+    "revoked lower role": lambda client, user, old: client.access.revoke(user, old),
+    "higher role": lambda client, user, old: client.access.grant(user, "admin", old),
+    "removed rule": lambda client, _, old: client.rules.remove(old, "main"),
+    "weaker rule": lambda client, _, old: client.rules.set(
+        old, "main", no_delete=True, replace=True
+    ),
+    "callback": lambda client, _, old: client.callbacks.set(old, UNCALLED, secret=SECRET),
+}
+
+
+@pytest.mark.parametrize("name", WIDENING)
+def test_other_change_stays_in_its_half_and_stops_the_move(api, client, old, new, halfway, name):
+    user = add_user(api, "write", "/")
+    client.access.grant(user.user, "read", old)
+    client.access.grant(user.user, "none", f"{old}sub/")
+    client.rules.set(old, "main", no_force=True)
+    halfway()
+    before = grants(api, new), rules(client, new), list(client.callbacks.list(new))
+
+    WIDENING[name](client, user.user, old)
+
+    assert (grants(api, new), rules(client, new), list(client.callbacks.list(new))) == before
+    with pytest.raises(errors.ApiError, match="only one of the folders has"):
         client.repositories.rename(old, new, allow_weaker=True, allow_losses=True)
+
+
+def test_revocation_that_an_older_node_made_in_one_half_stops_the_move(
+    api, client, old, new, halfway
+):
+    user = add_user(api, "read", old)
+    halfway()
+    change(api, set_grant=SetGrant(subject=user.user, scope=old))
+    with pytest.raises(errors.ApiError, match=f"only one of the folders has .*{user.user}"):
+        client.repositories.rename(old, new)
     with pytest.raises(errors.ApiError, match="is unfinished"):
         client.repositories.rename(f"{new}sub/", unique("third") + "/")
 
-    client.access.revoke(user.user, new)
+    client.access.revoke(user.user, old)
     assert client.repositories.rename(old, new).repository_count == 2
     assert not grants(api, new)
 
@@ -335,8 +673,7 @@ def test_deleted_repository_keeps_its_protection(api, client, old, new):
     with pytest.raises(errors.ApiError, match="--allow-losses"):
         client.repositories.rename(old, new)
 
-    [warning] = client.repositories.rename(old, new, allow_losses=True).warnings
-    assert f"{old}app" in warning
+    assert f"{old}app" in str(client.repositories.rename(old, new, allow_losses=True).warnings)
     client.repositories.undelete(deleted.repository_id)
     assert not can_fetch(api, f"{old}app", user.token)
 
@@ -491,7 +828,7 @@ def test_dry_run_of_one_repository_refuses_and_warns_alike(api, client, old, new
     assert client.repositories.rename(f"{old}app", f"{old}b", dry_run=True).path == f"{old}b"
 
     client.callbacks.remove(old)
-    planned = client.repositories.rename(f"{old}app", f"{new}app", dry_run=True)
+    planned = client.repositories.rename(f"{old}app", f"{new}app", dry_run=True, allow_weaker=True)
     assert user.user in planned.warnings[0]
     assert paths(client, new) == []
-    assert client.repositories.rename(f"{old}app", f"{new}app") == planned
+    assert client.repositories.rename(f"{old}app", f"{new}app", allow_weaker=True) == planned

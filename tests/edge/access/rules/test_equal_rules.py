@@ -36,7 +36,7 @@ def test_own_or_different_rule_does_not_count(admin, team, app, new):
     admin.rules.set(team, "main", no_force=True, pushers=["boss", "chief", "other"])
     admin.rules.set(team, "other", **PROTECTED)
     with refused():
-        admin.repositories.rename(app, f"{new}app")
+        admin.repositories.rename(app, f"{new}app", allow_weaker=True)
 
 
 def test_tenant_cannot_copy_a_limit_that_was_set_from_above(admin, writer, user, team, app):

@@ -267,7 +267,7 @@ def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
         with denied(strict):
             change()
     admin.access.grant(user.user, "admin", strict)
-    writer.repositories.rename(f"{strict}b", f"{team}b")
+    writer.repositories.rename(f"{strict}b", f"{team}b", allow_weaker=True)
     admin.rules.set(team, "*", max_file_bytes=1)
     writer.rules.set(f"{team}b", "*", no_delete=True)
     writer.repositories.delete(f"{team}b")

@@ -490,6 +490,13 @@ groups:
         annotations:
           summary: "a mirror of {{ $labels.job }} needs an admin, is failing, or skips refs: its copy is becoming stale"
           action: "quorepo mirror status names the mirror and the cause"
+      - alert: QuorepoMoveStalled
+        expr: max by (job) (quorepo_health_problems{kind="move_stalled"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "a folder's move on {{ $labels.job }} is unfinished: its repositories lie in two folders"
+          action: "quorepo cluster health names the command that finishes it"
       - alert: QuorepoForgeFails
         expr: sum by (job) (rate(quorepo_forge_requests_total{result="failed"}[5m])) > 0.2 * sum by (job) (rate(quorepo_forge_requests_total[5m]))
         for: 10m

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import shlex
 import time
 
 from quorepo.cluster.state.lookups.members import ChangeRow
@@ -30,6 +31,7 @@ from quorepo.rpc.edge.members.member_views import (
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import DamagedState, InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
@@ -102,7 +104,16 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         own = (resource.path for resource in troubled if guard.administers(identity, resource))
         with contextlib.suppress(Unavailable):  # the status must come without a directory too
             status.troubled_mirror_paths.extend(itertools.islice(own, _MIRRORS_NAMED_MAX))
+            if status.stalled_moves:
+                moves = await self._cluster_status.stalled_moves()
+                status.stalled_moves[:] = [self._arguments(m.source, m.target) for m in moves]
         return status
+
+    def _arguments(self, *folders: str) -> str:
+        """Quotes folders for a command; empty unless the caller administers them all."""
+        if not all(self._guard.administers(caller(), Resource(path)) for path in folders):
+            return ""
+        return "-- " * any(path.startswith("-") for path in folders) + shlex.join(folders)
 
     async def CreateJoinToken(
         self, request: cluster_pb2.CreateJoinTokenRequest, context: Context

@@ -30,6 +30,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.repositories.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
+from quorepo.rpc.edge.paths.review import PathReviews
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origins, Step
@@ -61,6 +62,7 @@ class DeletionCalls:
         repositories: Repositories,
         repository_rules: RepositoryRules,
         restrictions: Restrictions,
+        path_reviews: PathReviews,
         path_warnings: PathWarnings,
         views: Views,
         visible_repositories: VisibleRepositories,
@@ -74,6 +76,7 @@ class DeletionCalls:
         self._repositories = repositories
         self._repository_rules = repository_rules
         self._restrictions = restrictions
+        self._path_reviews = path_reviews
         self._path_warnings = path_warnings
         self._views = views
         self._visible_repositories = visible_repositories
@@ -178,14 +181,17 @@ class DeletionCalls:
         source = Resource(row.deleted_path or path, wanted)
         transfer = await self._restrictions.of_undeletion(source, path)
         self._repository_rules.check_undeletion(transfer)
-        if not request.keep_expiry:
-            await self._expiries.check_move(wanted, source.path, path, is_deleted=True)
+        warnings = slash_warnings(request.path)
+        if path != source.path:
+            effects = await self._path_reviews.of_repository(identity, transfer)
+            effects.require_accepted(request)
+            warnings += effects.warnings
 
         result = await self._repositories.reservations.undelete(
             reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
         answer = self._undeleted(transfer, result)
-        answer.warnings.extend(slash_warnings(request.path))
+        answer.warnings.extend([one for one in warnings if one not in answer.warnings])
         return answer
 
     async def PurgeRepository(
@@ -213,7 +219,7 @@ class DeletionCalls:
     ) -> repository_pb2.UndeleteRepositoryResponse:
         target = transfer.target
         warnings = self._restrictions.warnings(caller(), transfer, target.repository_id)
-        warnings += self._path_warnings.after(target, transfer.source.path)
+        warnings += self._path_warnings.after_undeletion(target)
         return repository_pb2.UndeleteRepositoryResponse(
             path=target.path, revision=revision_of(result.repository.revision), warnings=warnings
         )

@@ -25,13 +25,13 @@ from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
 from quorepo.rpc.edge.paths.folder_moves import FolderMoves
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
+from quorepo.rpc.edge.paths.review import PathReviews
 from quorepo.rpc.edge.reads.confirmations import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin, Origins, Step
 from quorepo.rpc.edge.request.rights import Resource
 from quorepo.rpc.edge.writes.quotas import Quotas
-from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
@@ -55,7 +55,6 @@ class UpdateCalls:
         self,
         access_changes: AccessChanges,
         core: Core,
-        expiries: RepositoryExpiries,
         folder_moves: FolderMoves,
         folder_targets: FolderTargets,
         guard: Guard,
@@ -65,6 +64,7 @@ class UpdateCalls:
         repositories: Repositories,
         repository_rules: RepositoryRules,
         restrictions: Restrictions,
+        path_reviews: PathReviews,
         path_warnings: PathWarnings,
         views: Views,
         visible_repositories: VisibleRepositories,
@@ -72,7 +72,6 @@ class UpdateCalls:
     ) -> None:
         self._access_changes = access_changes
         self._core = core
-        self._expiries = expiries
         self._folder_targets = folder_targets
         self._folder_moves = folder_moves
         self._guard = guard
@@ -82,6 +81,7 @@ class UpdateCalls:
         self._repositories = repositories
         self._repository_rules = repository_rules
         self._restrictions = restrictions
+        self._path_reviews = path_reviews
         self._path_warnings = path_warnings
         self._views = views
         self._visible_repositories = visible_repositories
@@ -181,17 +181,18 @@ class UpdateCalls:
 
         if not is_temporary(path):  # a restore ends with a rename to the former name
             self._reads.check_new_path(new_path)
+        transfer, warnings = None, slash_warnings(request.new_path)
         if view.path == path:  # else it is a retry
             await self._repositories.check_old_paths({path: view.repository_id})
-            if not request.keep_expiry:
-                await self._expiries.check_move(view.repository_id, path, new_path)
-        if request.dry_run:
-            return await self._preview(origin, view, new_path, slash_warnings(request.new_path))
-
-        transfer = await self._repository_rules.check_rename(origin, view, new_path)
-        integrations = self._path_warnings.own_integrations(Resource(path, view.repository_id))
-        if transfer and transfer.kept:
-            await self._keep_exclusions(transfer, origin)
+            await self._review(request, view, new_path)  # first, because a callback may act
+            await self._repository_rules.check_rename(
+                origin, view, new_path, is_dry_run=request.dry_run
+            )
+            transfer, effects = await self._review(request, view, new_path)
+            warnings += effects
+            if request.dry_run:
+                return await self._preview(origin, view, transfer, warnings)
+            await transfer.restrict(view.repository_id, origin)
 
         try:
             result = await self._repositories.reservations.rename(
@@ -210,46 +211,51 @@ class UpdateCalls:
             raise Rejected("the request id belongs to another rename", unchanged=True)
 
         answer = await self._renamed(result.path)
-        answer.warnings.extend(slash_warnings(request.new_path))
         if transfer and answer.repository_id == view.repository_id:
-            answer.warnings.extend(
-                self._restrictions.warnings(identity, transfer, view.repository_id)
-            )
-            answer.warnings.extend(self._path_warnings.after(transfer.target, path, integrations))
+            warnings += self._restrictions.warnings(identity, transfer, view.repository_id)
+            if is_temporary(path):
+                warnings += self._path_warnings.after_creation(transfer.target, is_copy=True)
+        answer.warnings.extend(warnings)
         return answer
 
+    async def _review(
+        self, request: repository_pb2.RenameRepositoryRequest, view: RepositoryView, new_path: str
+    ) -> tuple[Transfer, list[str]]:
+        """Checks a rename's rights, target and effects. Returns the `none` grants that it must
+        write, and its warnings.
+        """
+        transfer = self._repository_rules.check_move(
+            Resource(view.path, view.repository_id), new_path
+        )
+
+        # Those grants would outlast the folder's, so a rename that is certain to fail writes none.
+        must_be_free = transfer.kept or request.dry_run
+        if must_be_free and await self._reads.find(new_path, consistency="local"):
+            raise AlreadyExists(f"repository {new_path!r} already exists", unchanged=True)
+
+        if is_temporary(view.path):  # a restore gives its copy the first real path
+            return transfer, []
+        effects = await self._path_reviews.of_repository(caller(), transfer)
+        effects.require_accepted(request)
+        return transfer, effects.warnings
+
     async def _preview(
-        self, origin: Origin, view: RepositoryView, new_path: str, warnings: list[str]
+        self, origin: Origin, view: RepositoryView, transfer: Transfer, warnings: list[str]
     ) -> repository_pb2.RenameRepositoryResponse:
         """Makes a rename's remaining checks, and returns the response that it would get."""
-        transfer = await self._repository_rules.check_rename(
-            origin, view, new_path, is_dry_run=True
-        )
-        assert transfer is not None  # the paths differ
-        if await self._reads.find(new_path, consistency="local"):
-            raise AlreadyExists(f"repository {new_path!r} already exists", unchanged=True)
+        new_path = transfer.target.path
         await self._quotas.admit_arrival(new_path, view.repository_id, view.repository_id)
         wanted = Reservation(new_path, view.repository_id, view.group)
         await self._repositories.check_former(wanted, origin)
 
-        warnings += self._restrictions.preview(caller(), transfer)
-        warnings += self._path_warnings.of_rename(transfer.source, transfer.target)
+        if transfer.kept:
+            warnings.append(f"{new_path!r} keeps the restrictions of {view.path!r}")
         return repository_pb2.RenameRepositoryResponse(
             repository_id=view.repository_id,
             path=new_path,
             revision=revision_message(view),
             warnings=warnings,
         )
-
-    async def _keep_exclusions(self, transfer: Transfer, origin: Origin) -> None:
-        """Writes the `none` grants of a repository's move before the move itself. They change no
-        role at the old path, but would outlast the folder's, so a move that is certain to fail
-        writes none.
-        """
-        target = transfer.target
-        if await self._reads.find(target.path, consistency="local"):
-            raise AlreadyExists(f"repository {target.path!r} already exists", unchanged=True)
-        await transfer.restrict(target.repository_id, origin)
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
         renamed = result.repository_id  # on a retry, the old path may hold another by now

@@ -11,7 +11,7 @@ BEGUN = (f"{FOLDER_MOVE} set", "old/", "new/", "copying")
 EMPTIED = (f"{FOLDER_MOVE} set", "old/", "new/", "clearing")
 ENDED = (f"{FOLDER_MOVE} remove", "old/", "new/", "")
 OTHER_ENDED = (f"{FOLDER_MOVE} remove", "other/", "new/", "")
-REVOKED = ("revoke", "bob", "old/", "")
+REVOKED = ("revoke", "bob", "old/sub/", "")
 
 
 def test_a_path_follows_a_move_from_its_start_but_its_callback_only_once_it_has_left():
@@ -30,7 +30,9 @@ def test_a_path_follows_a_move_from_its_start_but_its_callback_only_once_it_has_
         ([OTHER_ENDED, REVOKED], True),
         ([ENDED, ("revoke", "bob", "other/", "")], True),
         ([ENDED, ("grant", "bob", "old/", "read")], True),
+        ([ENDED, ("revoke", "bob", "old/sub/kept/", "")], True),
         ([ENDED, REVOKED], False),
+        ([ENDED, ("revoke below", "bob", "old/", "")], False),
     ],
 )
 def test_a_moved_grant_counts_in_its_old_folder_unless_it_was_revoked_after_the_move(
@@ -40,6 +42,13 @@ def test_a_moved_grant_counts_in_its_old_folder_unless_it_was_revoked_after_the_
     moved = {"old/sub/": "write"} if is_kept else {}
 
     assert LaterMoves([BEGUN, EMPTIED, *later]).roles_before("bob", roles) == roles | moved
+
+
+def test_a_role_that_was_lowered_after_the_move_outweighs_the_grant_that_the_old_folder_kept():
+    roles = LaterMoves([BEGUN, EMPTIED, ENDED]).roles_before(
+        "bob", {"old/": "read", "new/": "none"}
+    )
+    assert roles["old/"] == "none"
 
 
 def test_a_binding_is_the_same_only_if_a_move_explains_its_difference():

@@ -146,6 +146,10 @@ STOPPED = "pushes and up-to-date clones have already stopped"
 # name: (change, verdict, kinds that are more than information, served, next failure, words)
 SITUATIONS = {
     "all is well": (lambda status: None, "healthy", set(), SERVED, ONE_MAY_FAIL, []),
+    "a folder's move stands still": (
+        lambda status: status.stalled_moves.append("old/ new/"), "degraded", {"move_stalled"},
+        SERVED, ONE_MAY_FAIL, ["quorepo repo rename old/ new/;"],
+    ),
     "a node is down": (
         down(2), "degraded", {"node_silent", "next_failure"},
         "pushes and clones at n1, n2; nothing at n3 (it does not answer)", NONE_MAY_FAIL,
