@@ -159,8 +159,9 @@ def test_admins_see_a_repository_only_for_its_time_below_their_path(api, team):
             ]
             assert sorted(found) == [(action, path, "") for action in expected[path]]
     assert [r.detail for r in audit(api, last) if r.detail] == [f"to {new}", f"from {old}"]
+    successor_id = create(api, old)
     successor = add_user(api, "write")
-    successor_id = create(api, old, successor.token)
+    grant(api, successor.user, "admin", old)
     assert {record.repository_id for record in audit(api, old, successor.token)} == {successor_id}
     for path, token in (("/", admins[old]), (new[:-3], admins[old]), (last, successor.token)):
         with pytest.raises(errors.PermissionDenied):
