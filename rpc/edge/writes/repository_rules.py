@@ -165,28 +165,24 @@ class RepositoryRules:
 
     async def check_rename(
         self, origin: Origin, view: RepositoryView, new_path: str, *, is_dry_run: bool = False
-    ) -> Transfer | None:
-        """Checks a rename against the rules and callbacks of both paths, and returns how it changes
-        who has access.
+    ) -> None:
+        """Checks a rename against the rules and callbacks of both paths.
 
         A dry run asks no callback, because its receiver may act on the request.
         Raises PermissionDenied, and what `RequestContext.require` and workers raise.
         """
-        if view.path == new_path:  # a retry, or there is nothing to rename: apply decides which
-            return None
         source = Resource(view.path, view.repository_id)
         self.check_move(source, new_path)
         callbacks = self._callbacks_at_rename(source, new_path)
         if not is_dry_run:
             await self._ask_about_rename(callbacks, origin, source, new_path)
         await self._check_arrival(origin, view, new_path, is_fork=False, is_dry_run=is_dry_run)
-        transfer = self.check_move(source, new_path)  # rights and rules may have changed
+        self.check_move(source, new_path)  # rights and rules may have changed
         if self._callbacks_at_rename(source, new_path) != callbacks:
             raise Unavailable(
                 f"the callbacks of {view.path!r} changed concurrently; it was not renamed",
                 next_step="try again",
             )
-        return transfer
 
     def check_folder_move(self, folder: str, left: Iterable[str]) -> None:
         """Checks that the protection rules let the caller rename `folder`, and so move it out of
@@ -374,7 +370,7 @@ class RepositoryRules:
             raise RefsRefused(checks.refused)
 
     def check_move(self, source: Resource, new_path: str) -> Transfer:
-        """Checks a rename against rights and rules, without I/O. Raises if they forbid it."""
+        """Checks a rename against rights and rules, without I/O, and returns its gains."""
         required_request().require("admin", source)
         required_request().require("create", Resource(new_path))
         if not is_temporary(source.path):  # nobody relies on the refs at such a path
