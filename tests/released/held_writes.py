@@ -29,6 +29,7 @@ class HeldWrites:
             self._commit_oid = self._commit(admin)
             self._reuse_the_id(admin)
             self._replace_a_rule(admin)
+            self._move_and_delete(admin)
 
     def check(self) -> None:
         """Checks what must hold in both releases."""
@@ -36,6 +37,16 @@ class HeldWrites:
             assert self._commit(admin) == self._commit_oid
             [rule] = admin.rules.list("ruled/")
             assert (rule.max_repositories, rule.protected_files) == (7, ())
+
+            grants = {
+                (one.role, one.path) for one in admin.access.list("/") if one.subject == "@ops"
+            }
+            assert grants == {("write", "/"), ("none", "old/"), ("none", "new/")}
+            with pytest.raises(errors.NotFound, match="renamed to 'new/kept'"):
+                admin.repositories.get("old/kept")
+            with pytest.raises(errors.NotFound) as refusal:  # its deletion has freed this path
+                admin.repositories.get("old/back")
+            assert "renamed_to" not in refusal.value.metadata
 
     def _commit(self, client: quorepo.Client) -> str:
         files = [FileAction("create", "file", b"first")]
@@ -57,3 +68,12 @@ class HeldWrites:
         admin.rules.set("ruled/", "*", no_mirrors=True, protected_files=[".github/"])
         with self._demo.client("n2") as at_older_node:
             at_older_node.rules.set("ruled/", "*", max_repositories=7, replace=True)
+
+    def _move_and_delete(self, admin: quorepo.Client) -> None:
+        """Moves a folder that excludes a group, and deletes and undeletes a moved repository."""
+        admin.access.grant("@ops", "write", "/")
+        admin.access.grant("@ops", "none", "old/")
+        for name in "kept", "back":
+            admin.repositories.create(f"old/{name}")
+        admin.repositories.rename("old/", "new/")
+        admin.repositories.undelete(admin.repositories.delete("new/back").repository_id)

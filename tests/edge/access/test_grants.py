@@ -105,7 +105,9 @@ def test_repeating_the_creation_of_another_user_makes_no_admin(api, team):
     )
     api.call(api.repositories.CreateRepository, asked)
     user = add_user(api, "write", f"{team}/")
-    api.call(api.repositories.CreateRepository, asked, user.token)
+    assert (
+        "another caller" in api.refused(api.repositories.CreateRepository, asked, user.token).text
+    )
     assert role(api, user.user, asked.path) == "write"
 
 

@@ -10,7 +10,7 @@ from support.cli import Run
 
 from quorepo.cluster.node_phase import NodePhase
 from quorepo.cluster.problem_kinds import Kind
-from quorepo.cluster.state.levels import BASE_LEVEL
+from quorepo.cluster.state.levels import BASE_LEVEL, BASE_RELEASE
 from quorepo.cluster.wrong_disk import OTHER_LOG, REVERTED
 from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.health.group_problems import group_problems
@@ -427,7 +427,7 @@ def held_below_the_base(*upgraded):
     for position, one in enumerate(status.nodes):
         one.level = BASE_LEVEL
         if position not in upgraded:
-            one.version, one.level_wait = "0.14.0", "held"
+            one.version, one.level_wait = BASE_RELEASE, "held"
     return status
 
 
