@@ -93,10 +93,10 @@ def export_node(
         exported: list[ExportedRepository] = []
         paths = _paths(disk)
         for group in (group for group in groups if group != GROUP_DIRECTORY):
-            if (state := disk.state(group)) is None:
-                disk.faults.append(f"the disk has no state of group {group}")
+            layout = GroupLayout(data_dir, group)
+            if (state := _state_or_files(disk, layout, target / "unnamed")) is None:
                 continue
-            writer = _Writer(disk, GroupLayout(data_dir, group), state, target, scratch, load)
+            writer = _Writer(disk, layout, state, target, scratch, load)
             chosen = list(_chosen(disk, state, paths, below))
             for done, (repository, path) in enumerate(chosen, 1):
                 with _noting_damage(disk, path or repository.repository_id):
@@ -125,6 +125,30 @@ def _refuse_folders(data_dir: Path, target: Path) -> None:
         )
     if exists(target) and any(entry.name != "lost+found" for entry in target.iterdir()):
         raise Rejected(f"{target} is not empty; nothing was written", next_step="name a new folder")
+
+
+def _state_or_files(
+    disk: StoppedDisk, layout: GroupLayout, unnamed: Path
+) -> sqlite3.Connection | None:
+    """Returns a group's state. If that is unreadable, it copies the packs and LFS files to
+    `unnamed` as they are, and returns None.
+    """
+    try:
+        if (state := disk.state(layout.group)) is None:
+            disk.faults.append(f"the disk has no state of group {layout.group}")
+        return state
+    except OSError as error:
+        if error.errno in NO_SPACE or isinstance(error, PermissionError):
+            raise
+        disk.faults.append(f"all refs are missing, and {unnamed} has only the files: {error}")
+
+    for source, copy in (layout.repositories, unnamed), (layout.lfs, unnamed / "lfs"):
+        try:
+            if exists(source):
+                shutil.copytree(source, copy, dirs_exist_ok=True)
+        except OSError as error:  # it has copied all other files
+            disk.faults.append(f"some files of {source} are missing: {str(error)[:500]}")
+    return None
 
 
 def _paths(disk: StoppedDisk) -> dict[str, str]:

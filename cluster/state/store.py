@@ -238,7 +238,7 @@ class StateStore:
         if (
             not exists(path, on_error=False) or path.stat().st_size <= 1
         ):  # SQLite takes one byte for none
-            raise DamagedState(f"{path.name} is missing or empty")
+            raise DamagedState(f"{path.name} is unreadable, missing or empty")
 
         connection = connect_writer(path)
         try:

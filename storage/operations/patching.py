@@ -306,11 +306,11 @@ class _Patcher:
 
     def _find(self, name: str, hunk: Hunk, lines: list[bytes | None]) -> int:
         """Returns the index at which a hunk fits. Raises Rejected."""
-        at = next(self._fits(hunk, lines, _places(hunk, last=len(lines) - len(hunk.old))), None)
+        at = next(self._fits(hunk.old, lines, _places(hunk, last=len(lines) - len(hunk.old))), None)
         if at is not None:
             return at
         everywhere = range(len(lines) - len(hunk.old) + 1)
-        places = list(itertools.islice(self._fits(hunk, lines, everywhere), 2))
+        places = list(itertools.islice(self._fits(hunk.old, lines, everywhere), 2))
         # A hunk that only adds lines would fit again after it was applied.
         removes_lines = not set(hunk.old) <= set(hunk.new)
         if self._spec.unambiguous and len(places) == 1 and removes_lines and _ends_line(hunk):
@@ -326,27 +326,43 @@ class _Patcher:
         raise Rejected(f"{name} does not apply: {why}", next_step=_REMAKE)
 
     def _check_unique(self, file: FilePatch, lines: list[bytes]) -> None:
-        """Raises Rejected if a hunk fits in several places of a file."""
+        """Raises Rejected if a hunk fits in several places of a file, or only in a twin of the
+        place that it has already changed.
+        """
         # A hunk is tried only where its rarest line is. A lock file can have a thousand hunks.
-        indexes: dict[bytes, list[int]] = {line: [] for hunk in file.hunks for line in hunk.old}
+        indexes: dict[bytes, list[int]] = {
+            line: [] for hunk in file.hunks for line in (*hunk.old, *hunk.new)
+        }
         for index, line in enumerate(lines):
             if line in indexes:
                 indexes[line].append(index)
 
+        def places_of(wanted: list[bytes]) -> list[int]:
+            rarest = min(wanted, key=lambda line: len(indexes[line]))
+            offset = wanted.index(rarest)
+            starts = (index - offset for index in indexes[rarest] if index >= offset)
+            return list(itertools.islice(self._fits(wanted, lines, starts), _PLACES_SHOWN_MAX + 1))
+
         for number, hunk in enumerate(file.hunks, 1):
             if not hunk.old:  # it applies only to an empty file
                 continue
-            rarest = min(hunk.old, key=lambda line: len(indexes[line]))
-            offset = hunk.old.index(rarest)
-            starts = (index - offset for index in indexes[rarest] if index >= offset)
-            places = list(itertools.islice(self._fits(hunk, lines, starts), _PLACES_SHOWN_MAX + 1))
+            name, places = _hunk_name(file, number), places_of(hunk.old)
             if len(places) > 1:
-                raise _ambiguous(_hunk_name(file, number), places)
+                raise _ambiguous(name, places)
+
+            # A result that consists of context alone may be anywhere by chance.
+            if places and places[0] + 1 != hunk.old_start and not set(hunk.new) <= set(hunk.old):
+                for at in places_of(hunk.new):
+                    if abs(at - places[0]) >= len(hunk.old):
+                        raise Rejected(
+                            f"{name} fits at line {places[0] + 1}, but the file already has its "
+                            f"result at line {at + 1}",
+                            next_step=f"check whether it was applied before; if not, {_REMAKE}",
+                        )
 
     def _fits(
-        self, hunk: Hunk, lines: Sequence[bytes | None], places: Iterable[int]
+        self, old: list[bytes], lines: Sequence[bytes | None], places: Iterable[int]
     ) -> Iterator[int]:
-        old = hunk.old
         for at in places:
             self._compared_lines += 10  # a step here costs as much as ten lines of a slice
             if not old or lines[at] == old[0]:

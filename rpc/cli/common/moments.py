@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
 from datetime import MAXYEAR, MINYEAR, UTC, date, datetime, time, timedelta, timezone
 from typing import TYPE_CHECKING
 
@@ -137,7 +138,7 @@ def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = Fals
     try:
         if age_s is not None:
             return now - timedelta(seconds=age_s)
-        return parse_date(words, now.astimezone().date())
+        return parse_date(words, now)
     except AmbiguousTime as error:
         raise ValueError(f"{text!r} {error}") from None
     except ValueError, OverflowError:
@@ -166,7 +167,7 @@ class AmbiguousTime(ValueError):
     """
 
 
-def parse_date(text: str, today: date) -> datetime:
+def parse_date(text: str, now: datetime) -> datetime:
     """Parses a date with an optional time of day, or a Unix time, into a datetime in UTC.
 
     A text without a zone is in local time.
@@ -196,7 +197,7 @@ def parse_date(text: str, today: date) -> datetime:
     try:
         written = datetime.fromisoformat(text)
     except ValueError:
-        written = _parse_words(text.replace(",", " ").split(), today)
+        written = _parse_words(text.replace(",", " ").split(), lambda: _today(now, zone))
 
     if written.tzinfo is None:
         written = _in_zone(written, zone)
@@ -222,13 +223,25 @@ def _with_one_zone(text: str) -> str:
     return re.sub(r" \(([A-Z]+|[-+][0-9:]+)\)$", r" \1", text)
 
 
-def _parse_words(words: list[str], today: date) -> datetime:
+def _today(now: datetime, zone: str) -> date:
+    """Returns the local date. Raises AmbiguousTime if `zone` has another one."""
+    here = now.astimezone()
+    if zone:
+        there = now.astimezone(_in_zone(here.replace(tzinfo=None), zone).tzinfo)
+        if there.date() != here.date():
+            raise AmbiguousTime(
+                f"needs a date: it is {here.date()} here, but {there.date()} in its zone"
+            )
+    return here.date()
+
+
+def _parse_words(words: list[str], today: Callable[[], date]) -> datetime:
     """Parses a date that is not ISO 8601 and has no zone. Raises ValueError or AmbiguousTime."""
     first, *rest = words
     if first in _DAYS_BACK:
-        words = [str(today - timedelta(days=_DAYS_BACK[first])), *(rest or ["0:00"])]
+        words = [str(today() - timedelta(days=_DAYS_BACK[first])), *(rest or ["0:00"])]
     elif ":" in first:
-        words = [str(today), *words]
+        words = [str(today()), *words]
     elif first in _WEEKDAYS:
         words = rest
 

@@ -64,6 +64,16 @@ def test_export_names_a_bad_inode_of_ext4_and_saves_the_rest(cluster, tmp_path, 
     assert (str(bad) in faults, branches) == (True, saved)
 
 
+def test_export_saves_the_packs_of_an_unreadable_state(cluster, tmp_path):
+    pack, _index = GroupLayout(cluster.folder / "n1", 1).pack_paths("b2", bytes(32))
+    pack.parent.mkdir(parents=True)
+    pack.write_bytes(b"PACK")
+    bad = make_unreadable(file_of(cluster, STATE))
+    done = cluster.run("n1", "node", "export", tmp_path / "out")
+    assert (done.exit_code, str(bad) in done.stdout) == (6, True)
+    assert [one.read_bytes() for one in tmp_path.glob("out/unnamed/b2.git/**/*.pack")] == [b"PACK"]
+
+
 def test_export_names_an_unreadable_journal_and_saves_the_state(cluster, tmp_path):
     bad = make_unreadable(file_of(cluster, SEGMENT))
     faults, branches = export(cluster, tmp_path / "out")

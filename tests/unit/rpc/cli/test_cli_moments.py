@@ -131,6 +131,14 @@ def test_a_time_with_two_meanings_is_refused_by_name(text, cause, local_zone):
         parse_moment(text)
 
 
+@pytest.mark.parametrize("text", ["11:15 (UTC)", "11:15Z", "yesterday 14:00+01:00"])
+def test_a_time_without_a_date_is_refused_while_its_zone_has_another_day(text, local_zone):
+    local_zone("NZDT-13")
+    with pytest.raises(ValueError, match="2030-02-01 here, but 2030-01-31 in its zone"):
+        parse_moment(text, NOW)
+    assert parse_moment("0:30 +1300", NOW) == parse_moment("0:30", NOW)
+
+
 def test_a_plan_shows_the_moment_in_utc_and_in_local_time(local_zone):
     local_zone(BERLIN)
     assert moment_line(parse_moment("2030-10-27 02:30 CET")) == (

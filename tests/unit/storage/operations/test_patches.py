@@ -228,6 +228,14 @@ def test_a_hunk_that_fits_twice_in_a_changed_file_is_refused(settings, above, ma
     assert apply(make("-U4", of=0)) == apply(make(of=above)) == wanted
 
 
+@pytest.mark.parametrize("above", [0, 7])
+def test_a_hunk_that_was_applied_before_does_not_change_its_twin(settings, above):
+    diff = settings.run("diff", "off-0", "on-0")
+    for patch in diff, without_index(diff):
+        with pytest.raises(Rejected, match=f"already has its result at line {above + 11}"):
+            settings.ours(settings.oid(f"on-{above}"), patch)
+
+
 def test_without_an_index_line_only_a_hunk_at_its_line_may_fit_twice(settings):
     diff, base = without_index(settings.run("diff", "off-0", "on-0")), settings.oid("off-0")
     assert settings.ours(base, diff)["tree"] == settings.oid("on-0^{tree}")
