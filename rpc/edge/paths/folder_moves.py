@@ -384,8 +384,8 @@ class FolderMoves:
     async def _check_all(self, run: _Run) -> None:
         """Raises what the move would raise halfway, except for a callback's refusal."""
         folders, rows = run.folders, []
-        if not (run.stored.stage or run.old or await self._page(folders.source)):
-            raise NotFound(f"folder {folders.source!r} has no repositories or settings")
+        if not (run.stored.stage or await self._page(folders.source)):
+            await self._check_empty_source(run)
         if run.stored.stage and not run.is_stored:
             await self.directory.require_level(_TURN_LEVEL, "a move cannot be turned around yet")
         if not await self._has_contents(run):
@@ -416,6 +416,15 @@ class FolderMoves:
             ids = [row.repository_id for row in rows]
             files = await self.reads.states.in_group(GROUP_STORAGE, lambda c: files_of(c, ids))
             await self.quotas.check_folder(folders.target, folders.entered, len(ids), files)
+
+    async def _check_empty_source(self, run: _Run) -> None:
+        """Raises NotFound unless a folder without repositories has settings that wait to move."""
+        folders = run.folders
+        arrived = await self._page(folders.target, size=_PAGE)
+        if any(self._returns(row, folders.back) for row in arrived):
+            raise NotFound(f"folder {folders.source!r} has already moved to {folders.target!r}")
+        if not run.old:
+            raise NotFound(f"folder {folders.source!r} has no repositories or settings")
 
     async def _has_contents(self, run: _Run) -> bool:
         """Returns whether the source has settings to copy or repositories to move. Raises
@@ -688,7 +697,6 @@ def _mirrored(folder: str) -> Rejected:
 
 def _kept_by(source: str) -> str:
     return (
-        f"{source!r} keeps its rules, callbacks and grants that lower a role, for the imports and "
-        f"pushes that may still end there; `quorepo access list {last_argument(source)}`, "
-        "`access rule list` and `access callback list` show what you can remove later"
+        f"{source!r} keeps its rules, callbacks and grants that lower a role; an admin above it "
+        "can remove them once no import or push runs there, and no deleted repository needs them"
     )

@@ -374,6 +374,13 @@ def test_folder_moves_back_with_the_settings_that_it_has_by_then(api, client, ol
     assert grants(api, new) == {(excluded.user, "", "none")}
 
 
+def test_repeated_move_says_that_the_folder_has_moved(client, old, new):
+    client.rules.set(old, "main", no_force=True)
+    client.repositories.rename(old, new)
+    with pytest.raises(errors.NotFound, match=f"has already moved to '{new}'"):
+        client.repositories.rename(old, new)
+
+
 def test_move_back_replaces_no_limit_of_a_higher_admin(api, client, endpoint, old):
     source, target = f"{old}sub/", f"{old}other/"
     with as_user(endpoint, add_user(api, "admin", old)) as tenant:
