@@ -13,6 +13,7 @@ from quorepo.cluster.state.machine.actor_labels import record_label
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.level import level_reached
+from quorepo.cluster.state.machine.lookups.access import grants_on
 from quorepo.cluster.state.machine.schema.formats import PATH_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.paths import KEPT_PATHS_LEVEL, is_temporary
 from quorepo.cluster.state.machine.schema.row_checks import check_indexed, check_rows
@@ -83,6 +84,8 @@ def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
         )
     if refusal := _check_former(context, command, command.new_path):
         return refusal
+    if refusal := _check_grants(context, command):
+        return refusal
     context.connection.execute(
         "UPDATE paths SET path = ? WHERE path = ?", (command.new_path, command.path)
     )
@@ -126,6 +129,16 @@ def _check_former(
     return Applied(
         rejection(log_pb2.REJECTION_REASON_REVERIFY, f"a repository has just left {path!a}")
     )
+
+
+def _check_grants(context: Context, command: log_pb2.RenamePath) -> Applied | None:
+    """Refuses a rename whose caller has lost a grant since its rights were checked."""
+    for one in command.needed_grants:
+        stored = grants_on(context.connection, (one.subject,), (one.scope,))
+        if [row.role for row in stored] != [one.role]:
+            message = f"a grant on {one.scope!a} has just changed"
+            return Applied(rejection(log_pb2.REJECTION_REASON_REVERIFY, message))
+    return None
 
 
 def _record_rename(context: Context, command: log_pb2.RenamePath) -> None:

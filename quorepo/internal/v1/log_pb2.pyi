@@ -1416,6 +1416,7 @@ class RenamePath(_message.Message):
     TOMBSTONE_FIELD_NUMBER: _builtins.int
     AFTER_INDEX_FIELD_NUMBER: _builtins.int
     MOVED_ID_FIELD_NUMBER: _builtins.int
+    NEEDED_GRANTS_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     new_path: _builtins.str
     repository_id: _builtins.str
@@ -1430,6 +1431,10 @@ class RenamePath(_message.Message):
     """
     moved_id: _builtins.str
     """level 17: as in ReservePath, for `new_path`"""
+    @_builtins.property
+    def needed_grants(self) -> _containers.RepeatedCompositeFieldContainer[_access_pb2.SetGrant]:
+        """Level 18: the grants that let the caller create `new_path`. REVERIFY if one has changed since."""
+
     def __init__(
         self,
         *,
@@ -1439,10 +1444,11 @@ class RenamePath(_message.Message):
         tombstone: _builtins.int = ...,
         after_index: _builtins.int = ...,
         moved_id: _builtins.str | None = ...,
+        needed_grants: _abc.Iterable[_access_pb2.SetGrant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "moved_id", b"moved_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "after_index", b"after_index", "moved_id", b"moved_id", "new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id", "after_index", b"after_index", "moved_id", b"moved_id", "needed_grants", b"needed_grants", "new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__moved_id: _TypeAlias = _typing.Literal["moved_id"]  # noqa: Y015
     _WhichOneofArgType__moved_id: _TypeAlias = _typing.Literal["_moved_id", b"_moved_id"]  # noqa: Y015

@@ -34,9 +34,11 @@ from quorepo.rpc.edge.health.assessment import assess
 from quorepo.rpc.edge.paths import folder_moves
 from quorepo.rpc.edge.webhooks import dispatch, outbox
 from quorepo.rpc.edge.webhooks.routing import Routing
+from quorepo.rpc.edge.writes.ref_parts import EntryLimit
 from quorepo.storage.errors import StorageFull
 from quorepo.types import MirrorFolder
 from quorepo.v1.cluster_pb2 import GetStatusRequest
+from quorepo.v1.import_pb2 import ImportRepositoryRequest
 
 UNCALLED = "http://127.0.0.1:4399/never-called"
 
@@ -309,6 +311,35 @@ def test_creation_that_a_whole_move_overtakes_locks_nobody_out(
     assert paths(client, old) == []
     if step != "reserve_path":
         assert client.access.check(creator.user, f"{new}late").role == "admin"
+
+
+def test_import_whose_last_rename_a_whole_move_overtakes_is_refused(
+    api, client, old, new, work, tmp_path, monkeypatch
+):
+    importer, core = add_user(api, "write", old), api.under_test.edge.base.core
+    move = once(bool, lambda: client.repositories.rename(old, new))
+    propose = core.propose
+
+    async def late(group, command, *arguments, **named):
+        if command.rename_path.new_path == f"{old}late":
+            await asyncio.to_thread(move, True)
+        return await propose(group, command, *arguments, **named)
+
+    monkeypatch.setattr(core, "propose", late)
+    # An import that needs several log entries is filled at a temporary path.
+    monkeypatch.setattr(EntryLimit, "parts", lambda _, changes: [[one] for one in changes])
+    work.commit("first")
+    work.git("tag", "v1")
+    bare_clone(work.path, tmp_path / "served" / "app.git")
+
+    with backend(tmp_path / "served") as source:
+        request = ImportRepositoryRequest(path=f"{old}late", url=source.url("app.git"))
+        operation = api.call(api.imports.ImportRepository, request, importer.token).operation
+        operation = end_of(api, operation)
+
+    assert paths(client, new) == ["app", "sub/lib"]
+    assert paths(client, old) == paths(client, ".importing/") == []
+    assert operation.error_reason == "PERMISSION_DENIED"
 
 
 def test_import_that_ends_after_the_move_is_as_protected_as_before(api, client, work, tmp_path):

@@ -10,6 +10,7 @@ import re
 
 PATH_LEVEL = 7
 KEPT_PATHS_LEVEL = 18  # from which a deleted repository keeps its former paths
+NEEDED_GRANTS_LEVEL = 18  # from which apply compares `RenamePath.needed_grants`
 
 STATEMENTS = (
     """CREATE TABLE path_changes (         -- history, for watchers
