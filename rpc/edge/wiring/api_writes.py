@@ -26,6 +26,7 @@ from quorepo.rpc.edge.wiring.pools import PoolParts
 from quorepo.rpc.edge.wiring.read_path import ContentParts, LfsParts
 from quorepo.rpc.edge.wiring.write_path import CreationParts, WriteParts
 from quorepo.rpc.edge.writes.server_commits import Operations
+from quorepo.rpc.edge.writes.unattended_forks import UnattendedForks
 
 
 def ref_write_parts(
@@ -128,6 +129,7 @@ def _creation_calls(
         views=content.views,
         visible_refs=access.visible_refs,
         tasks=base.tasks,
+        unattended_forks=UnattendedForks(base.tasks),
         origins=base.origins,
         limits=config.limits,
     )

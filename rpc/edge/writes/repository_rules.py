@@ -6,6 +6,7 @@ repository, so being its admin must not be enough to shed the rules or the callb
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.cluster.state.machine.lookups import access
@@ -39,33 +40,22 @@ _HEAD = b"HEAD"
 _ROUNDS_MAX = 5
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RepositoryRules:
     """Applies protection rules and callbacks to changes of HEAD, forks, renames and deletions.
 
     Its methods check what the caller of the current request may do.
     """
 
-    def __init__(
-        self,
-        callbacks: Callbacks,
-        directory: Directory,
-        guard: Guard,
-        previews: Previews,
-        reads: Reads,
-        rule_checker: RuleChecker,
-        visible_refs: VisibleRefs,
-        restrictions: Restrictions,
-        metrics: EdgeMetrics,
-    ) -> None:
-        self._callbacks = callbacks
-        self._directory = directory
-        self._guard = guard
-        self._previews = previews
-        self._reads = reads
-        self._rule_checker = rule_checker
-        self._visible_refs = visible_refs
-        self._restrictions = restrictions
-        self._metrics = metrics
+    callbacks: Callbacks
+    directory: Directory
+    guard: Guard
+    previews: Previews
+    reads: Reads
+    rule_checker: RuleChecker
+    visible_refs: VisibleRefs
+    restrictions: Restrictions
+    metrics: EdgeMetrics
 
     def check_head(self, view: RepositoryView, command: log_pb2.SetHead) -> None:
         """Checks a change of a repository's HEAD against the protection rules for HEAD and for the
@@ -77,7 +67,7 @@ class RepositoryRules:
         """
         ctx, resource = required_request(), Resource(view.path, view.repository_id)
         ctx.require("write", resource)
-        rules = rules_for(self._directory, ctx.identity, resource)
+        rules = rules_for(self.directory, ctx.identity, resource)
 
         def applies(rule: RefRule) -> bool:
             return rule.matches(_HEAD) or bool(rule.scope and rule.matches(command.expected_branch))
@@ -94,7 +84,7 @@ class RepositoryRules:
                 command.expected_detached_oid = view.row.detached_head or b""
                 command.expected_branch = b"" if view.row.detached_head else view.row.head
             if applies(rule):
-                self._metrics.rule_refusals.labels("head").inc()
+                self.metrics.rule_refusals.labels("head").inc()
                 what = "detaching" if may_switch else "update by this user"
                 who = "" if rule.may_push else who_can_push(rule, filter(applies, rules))
                 if rule.may_push and not rule.may_edit:
@@ -110,7 +100,7 @@ class RepositoryRules:
         Raises: RefsRefused, Unavailable.
         """
         resource = Resource(view.path, view.repository_id)
-        callbacks = callbacks_on(self._directory, resource.scopes)
+        callbacks = callbacks_on(self.directory, resource.scopes)
         if not callbacks:
             return
         if change.any_old:
@@ -120,11 +110,11 @@ class RepositoryRules:
         old = _head_value(change.expected_branch, change.expected_detached_oid)
         new = _head_value(change.branch, change.detached_oid)
         refs = {b"HEAD": change.detached_oid or None}
-        preview = self._previews.new(view.path, view, view.object_format, refs, head=change.branch)
+        preview = self.previews.new(view.path, view, view.object_format, refs, head=change.branch)
         pending = PendingRefChange(origin, view.repository_id, preview, [(b"HEAD", old, new)])
-        if reason := await self._callbacks.refusal_by(callbacks, pending):
+        if reason := await self.callbacks.refusal_by(callbacks, pending):
             raise RefsRefused({b"HEAD": reason})
-        directory = self._directory
+        directory = self.directory
         if (
             directory.resource(view.path) != resource
             or callbacks_on(directory, resource.scopes) != callbacks
@@ -158,7 +148,7 @@ class RepositoryRules:
         crossed = set(Resource(path).scopes) ^ set(Resource(new_path).scopes)
         what = f"restore {path!r} as {new_path!r}"
         self._check_crossing(crossed, what)
-        self._restrictions.check_undeletion(required_request().identity, transfer)
+        self.restrictions.check_undeletion(required_request().identity, transfer)
         if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
             for callback in self._callbacks_at_rename(Resource(path), new_path):
                 self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
@@ -223,16 +213,16 @@ class RepositoryRules:
         Raises as `check_rename` and `ForkRefs.choose`.
         """
         # The retry of a fork that was made skips the checks, which may outlast its client.
-        if made := await self._reads.results.own(origin, Step.FORK):
-            taken = await self._reads.find(new_path, consistency="local")
+        if made := await self.reads.results.own(origin, Step.FORK):
+            taken = await self.reads.find(new_path, consistency="local")
             if taken is not None and taken.repository_id == made[0].repository_id:
                 problem = f"{new_path!r} changed during the retry of its fork"
                 return _only_id(taken.repository_id, Unavailable(problem, next_step="try again"))
 
         try:
-            only, hidden = None, self._rule_checker.git.hidden_prefixes
+            only, hidden = None, self.rule_checker.git.hidden_prefixes
             if patterns:
-                only, _ = await self._reads.states.in_thread(
+                only, _ = await self.reads.states.in_thread(
                     lambda: ForkRefs.choose(view, patterns, hidden)
                 )
             counter = await self._check_arrival(origin, view, new_path, is_fork=True, only=only)
@@ -241,7 +231,7 @@ class RepositoryRules:
             return self._last_check(view, new_path, checked)
         except (RefsRefused, NotFound) as error:
             refusal = error
-        taken = await self._reads.find(new_path, consistency="local")
+        taken = await self.reads.find(new_path, consistency="local")
         if taken is None:
             raise refusal
         return _only_id(taken.repository_id, refusal)
@@ -269,7 +259,7 @@ class RepositoryRules:
 
     def _new_rules(self, identity: Identity, source: Resource, new_path: str) -> list[RefRule]:
         """Returns the rules of a path that did not apply to the source's refs."""
-        rules = rules_for(self._directory, identity, Resource(new_path))
+        rules = rules_for(self.directory, identity, Resource(new_path))
         return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
 
     def _arrival_rules(
@@ -289,13 +279,13 @@ class RepositoryRules:
         """
 
         def administers(scope: str) -> bool:
-            return self._guard.administers(identity, Resource(scope))
+            return self.guard.administers(identity, Resource(scope))
 
         if not (rule.scope.endswith("/") and administers(rule.scope)):
             return False
 
         scopes = (rule.scope, *Resource(source.path).scopes)
-        rows = self._directory.rows(access.policies_on, RULE, scopes)
+        rows = self.directory.rows(access.policies_on, RULE, scopes)
         stored = {row.scope: rule_at(source, row) for row in rows if row.name == rule.pattern}
         wanted = stored.pop(rule.scope, None)
         return wanted is not None and any(
@@ -332,11 +322,11 @@ class RepositoryRules:
         for _round in range(_ROUNDS_MAX):
             if not (rules or callbacks):
                 return None
-            shown = self._visible_refs.shown_to(ctx.identity, view)
+            shown = self.visible_refs.shown_to(ctx.identity, view)
             await self._examine(rules, shown, is_fork, only)
             await self._ask_about_arrival(callbacks, origin, view, new_path, only)
             examined = rules, callbacks, view.row.counter
-            view = await self._reads.open(source.path)
+            view = await self.reads.open(source.path)
             if view.repository_id != source.repository_id:
                 break
             ctx.require("read" if is_fork else "admin", source)
@@ -352,7 +342,7 @@ class RepositoryRules:
     async def _examine(
         self, rules: list[RefRule], view: RepositoryView, is_fork: bool, only: ForkRefs | None
     ) -> None:
-        size = 0 if is_fork else await self._rule_checker.own_bytes(view, rules)
+        size = 0 if is_fork else await self.rule_checker.own_bytes(view, rules)
         checks_commits = any(rule.has(Trait.CHECKS_COMMITS) for rule in rules)
 
         def begin() -> RuleChecks:
@@ -360,12 +350,12 @@ class RepositoryRules:
             changes = [RefChange(*ref, None) for ref in refs.items()]
             if view.row.detached_head and not only and checks_commits:
                 changes.append(RefChange(_HEAD, view.row.detached_head, None))
-            checks = self._rule_checker.begin(rules, changes)
+            checks = self.rule_checker.begin(rules, changes)
             checks.without_objects(repository_bytes=size)
             checks.by_names(changes, {}, head, is_new=True)
             return checks
 
-        checks = await self._reads.states.in_thread(begin)
+        checks = await self.reads.states.in_thread(begin)
         if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
             raise RefsRefused(checks.refused)
 
@@ -377,27 +367,27 @@ class RepositoryRules:
             self._check_vacating(source.path, f"rename {source.path!r}")
         left = set(Resource(source.path).scopes) - set(Resource(new_path).scopes)
         self._check_crossing(left, f"move {source.path!r} out of it")
-        return self._restrictions.of_move(required_request().identity, source, new_path)
+        return self.restrictions.of_move(required_request().identity, source, new_path)
 
     def _check_vacating(self, path: str, what: str) -> None:
         """Requires an admin of each folder rule that protects refs at a path about to be freed.
 
         A free path can get another repository, whose protected refs have another history.
         """
-        for rule in rules_for(self._directory, required_request().identity, Resource(path)):
+        for rule in rules_for(self.directory, required_request().identity, Resource(path)):
             if rule.scope and rule.protects:
                 self._require_admin(rule.scope, rule.name, what)
 
     def _check_crossing(self, scopes: Iterable[str], what: str) -> None:
         ordered = tuple(sorted(scopes))
         for kind in (RULE, CALLBACK):
-            for row in self._directory.rows(access.policies_on, kind, ordered):
+            for row in self.directory.rows(access.policies_on, kind, ordered):
                 name = f"rule {row.name!r}" if kind == RULE else "the callback"
                 self._require_admin(row.scope, f"{name} on {row.scope!r}", what)
 
     def _require_admin(self, scope: str, name: str, what: str) -> None:
-        if not self._guard.administers(required_request().identity, Resource(scope)):
-            self._metrics.rule_refusals.labels("repository").inc()
+        if not self.guard.administers(required_request().identity, Resource(scope)):
+            self.metrics.rule_refusals.labels("repository").inc()
             raise PermissionDenied(
                 f"because of {name}, only an admin of {scope!r} may {what}",
                 unchanged=True,
@@ -408,7 +398,7 @@ class RepositoryRules:
         self, source: Resource, new_path: str, is_fork: bool
     ) -> list[Callback]:
         """Returns the callbacks of `new_path`: all for a fork, only the new ones for a rename."""
-        found = callbacks_on(self._directory, Resource(new_path).scopes)
+        found = callbacks_on(self.directory, Resource(new_path).scopes)
         return [callback for callback in found if is_fork or callback.scope not in source.scopes]
 
     async def _ask_about_arrival(
@@ -429,19 +419,19 @@ class RepositoryRules:
             left = dict.fromkeys(name for name in view.refs if name not in taken)
             return [(name, None, oid.hex()) for name, oid in taken.items()], left
 
-        refs, left = await self._reads.states.in_thread(arriving)
+        refs, left = await self.reads.states.in_thread(arriving)
         if view.row.detached_head and not only:
             refs.append((b"HEAD", None, view.row.detached_head.hex()))
         head = only.head if only else b""
-        preview = self._previews.new(path, view, view.object_format, left, head=head)
+        preview = self.previews.new(path, view, view.object_format, left, head=head)
         pending = PendingRefChange(origin, None, preview, refs, source=view.path)
-        if reason := await self._callbacks.refusal_by(callbacks, pending):
+        if reason := await self.callbacks.refusal_by(callbacks, pending):
             raise RefsRefused({b"refs/*": reason})
 
     def _callbacks_at_rename(self, source: Resource, new_path: str) -> list[Callback]:
         """The callbacks over either path that want to be asked about all renames."""
         scopes = tuple(dict.fromkeys((*source.scopes, *Resource(new_path).scopes)))
-        return [callback for callback in callbacks_on(self._directory, scopes) if callback.renames]
+        return [callback for callback in callbacks_on(self.directory, scopes) if callback.renames]
 
     async def _ask_about_rename(
         self, callbacks: list[Callback], origin: Origin, source: Resource, new_path: str
@@ -449,7 +439,7 @@ class RepositoryRules:
         """Asks the callbacks to allow a rename. Raises PermissionDenied, Unavailable."""
         payload = {"repository_id": source.repository_id, "source": source.path}
         verdicts = (
-            self._callbacks.verdict_of(each, "rename", origin, new_path, payload)
+            self.callbacks.verdict_of(each, "rename", origin, new_path, payload)
             for each in callbacks
         )
         if reason := await first_refusal(verdicts):

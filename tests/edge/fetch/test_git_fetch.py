@@ -216,7 +216,7 @@ def test_repositories_are_created_listed_and_deleted(server: EdgeUnderTest, path
     assert end == ""
     server.do(repositories.delete(names[0], origin=edge.base.origins.new("admin")))
     with pytest.raises(NotFound):
-        server.do(repositories.get(names[0]))
+        server.do(edge.replica.reads.open(names[0]))
     with pytest.raises(NotFound):
         server.do(repositories.delete(names[0], origin=edge.base.origins.new("admin")))
     assert server.do(repositories.resolve(names[0])) is None
@@ -240,14 +240,14 @@ def test_a_reservation_alone_is_no_repository(
         edge.writes.repositories.reservations.reserve(path, edge.base.origins.new("admin"))
     )
     with pytest.raises(NotFound):
-        server.do(edge.writes.repositories.get(path))
+        server.do(edge.replica.reads.open(path))
     assert (
         server.do(edge.access.visible_repositories.readable_page(Identity("a"), "", 1, path))[0]
         == []
     )
     work.commit("first")
     work.git("push", server.url(path), "main")
-    assert server.do(edge.writes.repositories.get(path)).repository_id == reserved.repository_id
+    assert server.do(edge.replica.reads.open(path)).repository_id == reserved.repository_id
 
 
 def test_views_are_shared_until_the_revision_moves(

@@ -304,7 +304,7 @@ def test_a_deleted_repository_is_created_again_by_a_push(
     oid = work.commit("first")
     work.git("push", server.url(path), "main")
     edge = server.edge
-    old = server.do(edge.writes.repositories.get(path)).repository_id
+    old = server.do(edge.replica.reads.open(path)).repository_id
     command = edge.base.origins.new("admin").command()
     command.delete_repository.repository_id = old
     server.core.apply(1, command)
@@ -312,7 +312,7 @@ def test_a_deleted_repository_is_created_again_by_a_push(
     assert "does not exist" in gone.stderr
     work.git("push", server.url(path), "main")
     assert refs_of(server.url(path))["refs/heads/main"] == oid
-    assert server.do(edge.writes.repositories.get(path)).repository_id != old
+    assert server.do(edge.replica.reads.open(path)).repository_id != old
 
 
 @pytest.mark.parametrize("bad", ["a//b", ".git/x", "a/b.lock", "a.git/b"])

@@ -279,7 +279,7 @@ def test_without_a_leader_a_push_that_began_fails_as_a_whole(
 def test_a_repository_deleted_meanwhile_is_told_per_ref(server: EdgeUnderTest, path: str) -> None:
     push(server, path, GOOD)
     edge = server.edge
-    view = server.do(edge.writes.repositories.get(path))
+    view = server.do(edge.replica.reads.open(path))
     server.core.hold = asyncio.Event()
     other = b"content of another blob\n"
     body = commands(f"{ZERO} {blob_id(other)} refs/tags/other") + pack(blob_entry(other))

@@ -6,9 +6,11 @@ path after the repository is deleted.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 from quorepo.cluster.groups import GROUP_STORAGE
+from quorepo.cluster.state.lookups.by_key import repository_in
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
@@ -49,63 +51,47 @@ from quorepo.storage.names import normalize_path, slash_warnings
 from quorepo.v1 import common_pb2, repository_pb2
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class DeletionCalls:
     """Deletes, expires, undeletes and purges repositories."""
 
-    def __init__(
-        self,
-        expiries: RepositoryExpiries,
-        guard: Guard,
-        purges: RepositoryPurges,
-        reads: Reads,
-        retries: Retries,
-        repositories: Repositories,
-        repository_rules: RepositoryRules,
-        restrictions: Restrictions,
-        path_reviews: PathReviews,
-        path_warnings: PathWarnings,
-        views: Views,
-        visible_repositories: VisibleRepositories,
-        origins: Origins,
-    ) -> None:
-        self._expiries = expiries
-        self._guard = guard
-        self._purges = purges
-        self._reads = reads
-        self._retries = retries
-        self._repositories = repositories
-        self._repository_rules = repository_rules
-        self._restrictions = restrictions
-        self._path_reviews = path_reviews
-        self._path_warnings = path_warnings
-        self._views = views
-        self._visible_repositories = visible_repositories
-        self._origins = origins
-        self._storage = reads.states.reader(GROUP_STORAGE)
+    expiries: RepositoryExpiries
+    guard: Guard
+    purges: RepositoryPurges
+    reads: Reads
+    retries: Retries
+    repositories: Repositories
+    repository_rules: RepositoryRules
+    restrictions: Restrictions
+    path_reviews: PathReviews
+    path_warnings: PathWarnings
+    views: Views
+    visible_repositories: VisibleRepositories
+    origins: Origins
 
     async def DeleteRepository(
         self, request: repository_pb2.DeleteRepositoryRequest, context: Context
     ) -> repository_pb2.DeleteRepositoryResponse:
         """Deletes a repository. A retry with its request id never deletes the path's successor."""
-        origin, results = self._origins.of(request), self._reads.results
+        origin, results = self.origins.of(request), self.reads.results
         # Before the guard, because the first attempt ends the caller's grant.
         if own := await results.own(origin, Step.DELETE):
             return _deleted(own[0].result.repository)
-        await self._guard.authorize("delete", request.path)
-        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        await self.guard.authorize("delete", request.path)
+        await self.reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         path = normalize_path(request.path)
         key = await self._live_repository_at(path)
         if key is None:  # this node may know of the freed path before the deletion
-            await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            await self.reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         if earlier := await results.applied(origin, Step.DELETE):
-            await self._retries.check_stored_result(origin, earlier[0].repository_id)
+            await self.retries.check_stored_result(origin, earlier[0].repository_id)
             return _deleted(earlier[0].result.repository)
         if key is None:
-            await self._repositories.reservations.free_leftover(path, origin)
+            await self.repositories.reservations.free_leftover(path, origin)
             raise RepositoryNotFound(path)
-        self._repository_rules.check_deletion(path)
-        warnings = self._path_warnings.before_deletion(Resource(path, key))
-        deletion = await self._repositories.delete(
+        self.repository_rules.check_deletion(path)
+        warnings = self.path_warnings.before_deletion(Resource(path, key))
+        deletion = await self.repositories.delete(
             path,
             origin=origin,
             only_id=key,  # rights and rules were checked for no other
@@ -115,10 +101,10 @@ class DeletionCalls:
 
     async def _live_repository_at(self, path: str) -> str | None:
         """Returns the id of the repository at a path. Unlike a view, this reads no refs."""
-        if (named := await self._reads.path_row(path)) is None:
+        if (named := await self.reads.path_row(path)) is None:
             return None
         key = named.repository_id
-        row = await self._reads.states.in_thread(lambda: self._storage.repository(key))
+        row = await self.reads.states.in_group(GROUP_STORAGE, lambda db: repository_in(db, key))
         if row is None or row.deleted:
             return None
         authorize_repository(path, key, row.counter)
@@ -128,15 +114,15 @@ class DeletionCalls:
         self, request: repository_pb2.ExpireRepositoryRequest, context: Context
     ) -> repository_pb2.ExpireRepositoryResponse:
         """Sets or removes a repository's expiry. A rule against deletion allows the removal."""
-        await self._guard.authorize("delete", request.path)
-        origin = self._origins.of(request)
+        await self.guard.authorize("delete", request.path)
+        origin = self.origins.of(request)
         if not (request.never or request.HasField("expires_in_s")):
             raise InvalidArgument("nothing to change: set expires_in_s, or never to true")
-        view = await self._views.open(context, request.path, common_pb2.Consistency())
+        view = await self.views.open(context, request.path, common_pb2.Consistency())
         expiry = log_pb2.End()
         if not request.never:
-            expiry = self._expiries.validated(caller(), view.path, request.expires_in_s)
-        done = await self._expiries.set(
+            expiry = self.expiries.validated(caller(), view.path, request.expires_in_s)
+        done = await self.expiries.set(
             origin, view, expiry, time_left_s(context, PROPOSE_TIMEOUT_S)
         )
         return repository_pb2.ExpireRepositoryResponse(
@@ -150,44 +136,44 @@ class DeletionCalls:
         """Undeletes a repository: reserves the path for its id, then removes the tombstone."""
         identity = caller()
         if identity.reads_all:
-            await self._guard.authorize("delete")
-        origin = self._origins.of(request)
+            await self.guard.authorize("delete")
+        origin = self.origins.of(request)
 
-        await self._reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        await self.reads.states.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
         wanted = request.repository_id
-        row = await self._reads.states.in_thread(lambda: self._storage.repository(wanted))
+        row = await self.reads.states.in_group(GROUP_STORAGE, lambda db: repository_in(db, wanted))
         if row is None or not self._may_ask_to_undelete(identity, row):
             whose = "" if identity.reads_all else " that this caller may restore"
             raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
 
         # A retry gets its first answer, although the repository is no longer deleted.
-        first = await self._reads.results.of(origin, wanted)
+        first = await self.reads.results.of(origin, wanted)
         if first and first.HasField("repository"):
-            own = [one.result for one in await self._reads.results.own(origin, Step.ATTEMPT)]
+            own = [one.result for one in await self.reads.results.own(origin, Step.ATTEMPT)]
             if not (identity.reads_all or first in own):  # it names a former path
                 raise foreign_request()
             path = request.path or first.repository.path
             source = Resource(first.repository.path or path, wanted)
-            return self._undeleted(await self._restrictions.of_undeletion(source, path), first)
+            return self._undeleted(await self.restrictions.of_undeletion(source, path), first)
         if not row.deleted:
             raise NotDeleted(f"repository {wanted!r} is not deleted")
 
         path = normalize_path(request.path or row.deleted_path or "")
-        await self._guard.authorize("create", path)
+        await self.guard.authorize("create", path)
         if path != row.deleted_path:
-            self._reads.check_new_path(path)
+            self.reads.check_new_path(path)
 
         reservation = Reservation(path, wanted, GROUP_STORAGE)
         source = Resource(row.deleted_path or path, wanted)
-        transfer = await self._restrictions.of_undeletion(source, path)
-        self._repository_rules.check_undeletion(transfer)
+        transfer = await self.restrictions.of_undeletion(source, path)
+        self.repository_rules.check_undeletion(transfer)
         warnings = slash_warnings(request.path)
         if path != source.path:
-            effects = await self._path_reviews.of_repository(identity, transfer)
+            effects = await self.path_reviews.of_repository(identity, transfer)
             effects.require_accepted(request)
             warnings += effects.warnings
 
-        result = await self._repositories.reservations.undelete(
+        result = await self.repositories.reservations.undelete(
             reservation, origin, time_left_s(context, PROPOSE_TIMEOUT_S), transfer
         )
         answer = self._undeleted(transfer, result)
@@ -198,28 +184,28 @@ class DeletionCalls:
         self, request: repository_pb2.PurgeRepositoryRequest, context: Context
     ) -> repository_pb2.PurgeRepositoryResponse:
         """Removes a deleted repository permanently."""
-        return await self._purges.run(request, context)
+        return await self.purges.run(request, context)
 
     def _may_ask_to_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
         """Returns whether the caller may undelete a repository, or learn that it is not deleted."""
         if row.deleted:
-            return self._visible_repositories.may_undelete(identity, row)
-        if self._visible_repositories.may_read(identity, row.repository_id):
+            return self.visible_repositories.may_undelete(identity, row)
+        if self.visible_repositories.may_read(identity, row.repository_id):
             return True
 
         # An admin's retry must succeed even if a grant that the undeletion kept excludes the admin.
         return self._administers(row.repository_id)
 
     def _administers(self, repository_id: str) -> bool:
-        paths = self._guard.paths_of(repository_id)
-        return any(self._guard.administers(caller(), Resource(at, repository_id)) for at in paths)
+        paths = self.guard.paths_of(repository_id)
+        return any(self.guard.administers(caller(), Resource(at, repository_id)) for at in paths)
 
     def _undeleted(
         self, transfer: Transfer, result: log_pb2.Result
     ) -> repository_pb2.UndeleteRepositoryResponse:
         target = transfer.target
-        warnings = self._restrictions.warnings(caller(), transfer, target.repository_id)
-        warnings += self._path_warnings.after_undeletion(target)
+        warnings = self.restrictions.warnings(caller(), transfer, target.repository_id)
+        warnings += self.path_warnings.after_undeletion(target)
         return repository_pb2.UndeleteRepositoryResponse(
             path=target.path, revision=revision_of(result.repository.revision), warnings=warnings
         )
