@@ -278,7 +278,8 @@ def test_a_writer_meets_rules_and_no_hidden_refs(api, endpoint, repo, oids, run)
         with pytest.raises(errors.PermissionDenied, match="rule"):
             writer.restore(before=done.revision)
         assert repo.restore(before=hidden, request_id=request_id).change_count == 1
-        assert writer.restore(before=hidden, request_id=request_id).change_count == 0
+        with pytest.raises(errors.ApiError, match="another caller"):
+            writer.restore(before=hidden, request_id=request_id)
 
 
 def test_pages_may_end_inside_a_transaction_or_be_empty(repo, oids, monkeypatch):
