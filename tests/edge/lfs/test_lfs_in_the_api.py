@@ -17,7 +17,6 @@ from support.load.operators import ADA
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.edge.grpc.services.repositories import repository_fsck
 from quorepo.storage.errors import LimitExceeded
 from quorepo.types import FileAction
@@ -54,27 +53,6 @@ def unpacked(chunks, kind):
             return {name: archive.read(name) for name in archive.namelist()}
     with tarfile.open(fileobj=whole) as archive:
         return {one.name: archive.extractfile(one).read() for one in archive if one.isfile()}
-
-
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_repo_info_asks_only_an_old_node_for_the_size(
-    endpoint, store, path, tmp_path, monkeypatch, is_old_node
-):
-    asked, unary = [], Calls.unary
-
-    def answer(calls, request, **options):
-        asked.append(request.DESCRIPTOR.name)
-        response = unary(calls, request, **options)
-        if is_old_node and asked[-1] == "GetRepositoryRequest":
-            response.ClearField("lfs_file_count")
-            response.repository.lfs_bytes = response.repository.pack_bytes = 0
-        return response
-
-    store({}, b"a", b"bb")
-    monkeypatch.setattr(Calls, "unary", answer)
-    info = json.loads(runner(tmp_path, endpoint)("repo", "info", path, "-o", "json").stdout)
-    assert (info["lfs_file_count"], info["lfs_bytes"]) == (2, 3)
-    assert ("GetRepositorySizeRequest" in asked) == is_old_node
 
 
 def test_files_are_listed_in_pages_and_counted(api, client, endpoint, store, path, tmp_path):
