@@ -450,7 +450,7 @@ def _is_opened_by_volume(path: Path, status: os.stat_result) -> bool:
     2770 to its folders. The owner is the node, or root after a restore of the volume."""
     if stat.S_IMODE(status.st_mode) != _OF_VOLUME or status.st_uid not in (0, os.geteuid()):
         return False
-    folder = path.resolve().parent.stat()
+    folder = (path.resolve() if stat.S_ISLNK(path.lstat().st_mode) else path).parent.stat()
     is_shared = folder.st_mode & _FOLDER_OF_VOLUME == _FOLDER_OF_VOLUME
     is_our_group = status.st_gid in (os.getegid(), *os.getgroups())
     return is_shared and is_our_group and folder.st_gid == status.st_gid

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.state.state_log import REPOSITORY, Machine, command, result_of, transaction, update
 
-from quorepo.cluster.state.levels import level_of
+from quorepo.cluster.state.levels import BASE_LEVEL, level_of
 from quorepo.cluster.state.machine.turns import last_large_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -36,7 +36,7 @@ def test_a_large_entry_needs_to_have_seen_the_one_before(large):
     def refusal(key, request, after):
         made = command(large(key), request, first_seen_ms=machine.log.now_ms)
         made.after_large_entry = after
-        assert level_of(made) == 16
+        assert level_of(made) == BASE_LEVEL
         return result_of(machine.apply_entry(machine.log.raw(made.SerializeToString()))).rejection
 
     with Machine() as machine:
