@@ -88,12 +88,9 @@ class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.Clust
         self, request: repository_pb2.GetRepositoryRequest, context: grpc.ServicerContext
     ) -> repository_pb2.GetRepositoryResponse:
         self._admit(request, context)
-        return repository_pb2.GetRepositoryResponse(repository=self.repositories[0])
-
-    def GetRepositorySize(
-        self, request: repository_pb2.GetRepositorySizeRequest, context: grpc.ServicerContext
-    ) -> repository_pb2.GetRepositorySizeResponse:
-        return repository_pb2.GetRepositorySizeResponse(pack_bytes=3 * 2**20, lfs_bytes=1536)
+        answer = repository_pb2.GetRepositoryResponse(repository=self.repositories[0])
+        answer.repository.pack_bytes, answer.repository.lfs_bytes = 3 * 2**20, 1536
+        return answer
 
     def ListRepositories(
         self, request: repository_pb2.ListRepositoriesRequest, context: grpc.ServicerContext

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from support.cli import Run, Stub, runner
 
-from quorepo.cluster.state.levels import BASE_LEVEL
+from quorepo.cluster.state.levels import BASE_LEVEL, BASE_RELEASE
 from quorepo.rpc.cli.common.failures import EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.node import wait as node_wait
 from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
@@ -130,7 +130,7 @@ def test_wait_holds_a_rolling_restart_while_another_voter_lags(run, monkeypatch)
 
 
 def test_wait_fails_for_a_node_that_cannot_write_at_the_held_level(run, monkeypatch):
-    held = node("n2", version="0.14.0", level=BASE_LEVEL, level_wait="held")
+    held = node("n2", version=BASE_RELEASE, level=BASE_LEVEL, level_wait="held")
     status = answer(node("n1", version="1.0", level=BASE_LEVEL), held)
     status.level = BASE_LEVEL - 1
     tell(monkeypatch, status)

@@ -7,13 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorepo.cluster.state.levels import BASE_LEVEL
 from quorepo.v1 import cluster_pb2
 
 
-@pytest.mark.parametrize(("level", "is_older"), [(0, False), (15, True), (16, False)])
+@pytest.mark.parametrize(
+    ("level", "is_older"), [(0, False), (BASE_LEVEL, True), (BASE_LEVEL + 1, False)]
+)
 def test_a_node_that_never_answered_is_not_called_older(run, monkeypatch, level, is_older):
-    answer = cluster_pb2.ListNodesResponse(level=15)
-    answer.nodes.add(name="n1", member="voter", level=16)
+    answer = cluster_pb2.ListNodesResponse(level=BASE_LEVEL)
+    answer.nodes.add(name="n1", member="voter", level=BASE_LEVEL + 1)
     answer.nodes.add(name="n2", member="learner", level=level)
     client = contextlib.nullcontext(SimpleNamespace(call=lambda _request: answer))
     monkeypatch.setattr("quorepo.rpc.cli.node.command.api_client", lambda *_, **__: client)

@@ -40,7 +40,7 @@ def test_a_new_field_of_a_rule_states_its_level_and_needs_no_field_in_the_reques
 
     # These were released up to 0.13.0, and neither list may grow.
     assert without_level == [*range(1, 9), 60, 61, *range(70, 76), 80, 81, 90, 91]
-    assert holders == [2, 60, 70, 80, 90]
+    assert holders == [2, 80, 90]
 
 
 def test_the_gate_gets_each_restriction_of_refs():
