@@ -235,9 +235,8 @@ class StateStore:
     @classmethod
     def _open_file(cls, layout: GroupLayout, generation: int) -> StateStore:
         path = state_path(layout, generation)
-        if (
-            not exists(path, on_error=False) or path.stat().st_size <= 1
-        ):  # SQLite takes one byte for none
+        # SQLite takes a file of one byte for an empty one.
+        if not exists(path, on_error=False) or path.stat().st_size <= 1:
             raise DamagedState(f"{path.name} is unreadable, missing or empty")
 
         connection = connect_writer(path)

@@ -98,9 +98,8 @@ class Loader:
         self._downloads = Slots(_DOWNLOADS_MAX)
         self._coming_bytes = 0
         self._folders: set[Path] = set()  # of all downloads in progress
-        for folder in matching(
-            disk.layout.quarantine, _FOLDER.format("*"), on_error=()
-        ):  # of a core that died
+        # These folders belong to a core that died.
+        for folder in matching(disk.layout.quarantine, _FOLDER.format("*"), on_error=()):
             shutil.rmtree(folder)
 
     async def answer(self, request: core_pb2.LoadRequest) -> core_pb2.LoadResponse:

@@ -127,9 +127,8 @@ class Schedule:
 
     def suspend(self) -> None:
         """Records that this node no longer runs the job, so that it cannot become overdue here."""
-        if exists(
-            self._file, on_error=False
-        ):  # the first interval begins when the job is first needed
+        # The first interval begins when the job is first needed.
+        if exists(self._file, on_error=False):
             self._update(deadline_s=0.0)
 
     def finish(self, since_s: float | None = None) -> None:
