@@ -49,7 +49,8 @@ def template(monkeypatch):
         command = [sys.executable, "-P", "-m", "quorepo.storage.worker_template"]
         with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
             eventually(Path(folder, forked_process.SOCKET_NAME).exists)
-            eventually(lambda: len(descriptors(process.pid)) >= 6, what="its imports")
+            # Its listener, and the pair for signals that it makes after its imports.
+            eventually(lambda: len(sockets(process.pid)) == 3, what="its imports")
             yield process
             process.kill()
 
