@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from released.program import LOCK, Program, Release, is_installed, provide
+from released.program import Program, Release, is_installed, lock_of, provide
 
 UNKNOWN = Release(version="0.0.0", commit="0" * 40, state_format=1, level=1)
 
@@ -26,8 +26,9 @@ def test_an_interpreter_is_shared_only_where_it_has_what_the_release_needs() -> 
     assert not is_installed("a-package-that-nobody-installed")
 
 
-def test_the_lock_has_what_the_release_needs(released: Program) -> None:
-    versions = dict(re.findall(r"^([\w-]+)==(\S+)", LOCK.read_text(), re.MULTILINE))
+def test_the_lock_has_what_the_release_needs(release: Release, released: Program) -> None:
+    lock = lock_of(release, released.tree).read_text()
+    versions = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     project = tomllib.loads((released.tree / "pyproject.toml").read_text())["project"]
     for wanted in map(Requirement, project["dependencies"]):
         if wanted.marker is None or wanted.marker.evaluate():
