@@ -95,8 +95,7 @@ class FixtureDemo(MixedDemo):
         text = node.config.read_text().replace(self.manifest["folder"], str(self.folder))
         shift = self.base_port - BASE_PORT
         text = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(int(port[0]) + shift), text)
-        text = re.sub(r"(?m)^host_key_file = (.*)", r"host_key_files = [\1]", text)  # as upgraded
-        node.config.write_text(text)
+        node.config.write_text(_with_listed_host_key(text))
         node.pid_file.parent.mkdir(exist_ok=True)
         self.nodes[name] = DemoNode(
             name, 0, node.argv, f"http://{node.http}", node.grpc,
@@ -112,6 +111,12 @@ class FixtureDemo(MixedDemo):
         )
         (secrets / "ca.pem").write_bytes(extended_authority(authority, now))
         demo_folder.provide_certificates(secrets, list(self.nodes), now)
+
+
+def _with_listed_host_key(config: str) -> str:
+    """Moves `ssh.host_key_file` into `ssh.host_key_files`, as the changelog asks."""
+    keys = r"(?m)^host_key_file = (.*)(?:\nhost_key_files = \[(.*)\])?"
+    return re.sub(keys, r"host_key_files = [\1, \2]", config)
 
 
 def host_keys_at(address: str) -> list[str]:

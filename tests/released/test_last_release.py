@@ -17,7 +17,7 @@ from quorepo.cluster.state.levels import LEVEL
 from released.comparison import lost, shape
 from released.fixture import WITH_FIXTURES, FixtureDemo
 from released.program import OURS, RELEASES, ROOT, Program, provide
-from released.stored import LFS, SMALL
+from released.stored import LFS, MOVED, MOVING, SMALL
 
 pytestmark = pytest.mark.system
 
@@ -49,6 +49,8 @@ def upgraded(released: Program, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with demo:
         demo.undrain()
         demo.cli("webhook", "remove", "quiet/")  # `cut-history` would overtake its old cursor
+        demo.cli("access", "callback", "remove", f"{MOVING}b")
+        demo.cli("repo", "rename", MOVING, MOVED)  # or health would report it after five minutes
         outputs = outputs_of(released, demo, "before")
         metrics = names_of_metrics(demo)
         for name in demo.nodes:
