@@ -27,7 +27,7 @@ from pathlib import Path
 
 from quorepo.cluster.state.machine import schema
 from quorepo.cluster.state.machine.schema.formats import TIER_FORMAT
-from quorepo.cluster.state.machine.schema.migrations import missing_tables
+from quorepo.cluster.state.machine.schema.migrations import later_tables, missing_tables
 from quorepo.cluster.state.sums.checks import check_everything
 from quorepo.cluster.state.sums.connection import (
     StateConnection,
@@ -42,6 +42,7 @@ from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, Unavailable
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
+_LAST_TABLE_QUERY = f"PRAGMA main.table_info({[*later_tables(_FORMAT_MIN)][-1]})"
 FORMAT_VERSION = TIER_FORMAT  # the newest; a log entry migrates a group to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)
 SQLITE_VERSION_MIN = (3, 37, 0)  # STRICT tables
@@ -213,11 +214,12 @@ def add_stand_ins(connection: StateConnection) -> None:
 
     They would hide the real ones, so if the file has a writer, they must end with the transaction.
     """
-    if connection.has_all_tables:
+    # Tables are added in their order, and a search of the schema would slow each new connection.
+    if connection.has_all_tables or connection.execute(_LAST_TABLE_QUERY).fetchall():
+        connection.has_all_tables = True
         return
 
     statements = missing_tables(connection)
-    connection.has_all_tables = not statements
     (is_query_only,) = connection.execute("PRAGMA query_only").fetchone()
     connection.execute("PRAGMA query_only=OFF")
     for statement in statements:
