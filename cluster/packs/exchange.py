@@ -45,7 +45,7 @@ DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
 class PackLimits:
     """The size, time and retry limits for pack transfers between nodes."""
 
-    chunk_bytes: int = 256 * 1024  # measured: 1 MiB messages delay small calls, 64 KiB cost CPU
+    chunk_bytes: int = 256 * 1024  # of a message, unless the link has just proved fast
     batch_bytes: int = 1024 * 1024  # per hop to a thread; a transfer has two batches in memory
     pack_bytes_max: int = 64 * 1024**3
     silence_s: float = 30.0  # ends a transfer of no size ...

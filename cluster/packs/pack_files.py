@@ -22,6 +22,7 @@ from quorepo.cluster.state.machine.lookups.pack_table import pack_holders
 from quorepo.cluster.state.machine.lookups.tier import stored_among
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.growing_file import GrowingFile
 from quorepo.storage.disk.inventory import pack_folder
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, pack_copies, write_new
 from quorepo.storage.disk.lfs_files import LfsWriter, describe_stored_file, lfs_file_exists, lfs_oid
@@ -103,12 +104,10 @@ class PackWriter:
             self._close()
 
     def restart(self) -> None:
-        """Truncates the partly written pack and index files, so that the transfer can
-        start over.
-        """
+        """Discards the bytes written so far, so that the transfer can start over."""
         with self._lock:
             for file in self._files:
-                file.truncate()
+                file.discard()
 
     def discard(self) -> None:
         """Removes the temporary files; harmless after `finish`."""
@@ -123,7 +122,7 @@ class PackWriter:
             for file in self._files:
                 part = rest[: file.missing_bytes]
                 if part:
-                    file.write(part)
+                    file.take(part)
                     rest = rest[len(part) :]
             if rest:
                 raise InvalidArgument("more bytes arrived than were announced")
@@ -131,28 +130,25 @@ class PackWriter:
     def _close(self) -> None:
         self._closed = True
         for file in self._files:
-            file.close()
+            file.discard()
 
 
-class _Arriving:
+class _Arriving(GrowingFile):
     """One temporary file, hashed while it is written."""
 
     def __init__(self, path: Path, size: int, digest: bytes) -> None:
-        self.path = path
-        self.descriptor = -1
-        self.missing_bytes = size
+        super().__init__(path)
         self._size = size
         self._digest = digest
         self._hash = hashlib.sha256()
 
-    def write(self, data: memoryview) -> None:
-        if self.descriptor < 0:
-            flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
-            self.descriptor = os.open(self.path, flags, 0o600)
+    @property
+    def missing_bytes(self) -> int:
+        return self._size - self.size_bytes
+
+    def take(self, data: memoryview) -> None:
         self._hash.update(data)
-        self.missing_bytes -= len(data)
-        while data:
-            data = data[os.write(self.descriptor, data) :]
+        self.write([data])
 
     def check(self, pack_digest: bytes) -> None:
         name = pack_digest.hex()
@@ -164,20 +160,9 @@ class _Arriving:
                 f"announced was {self._digest.hex()}"
             )
 
-    def truncate(self) -> None:
-        self.missing_bytes = self._size
+    def discard(self) -> None:
+        super().discard()
         self._hash = hashlib.sha256()
-        if self.descriptor >= 0:
-            os.ftruncate(self.descriptor, 0)
-            os.lseek(self.descriptor, 0, os.SEEK_SET)
-
-    def close(self) -> None:
-        """Closes and removes the file; after the rename there is nothing to remove."""
-        if self.descriptor >= 0:
-            os.close(self.descriptor)
-            self.descriptor = -1
-            with contextlib.suppress(FileNotFoundError):
-                self.path.unlink()
 
 
 class PackReader:

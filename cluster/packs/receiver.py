@@ -481,12 +481,13 @@ class PackReceiver:
                     self._interrupt_fetch(header, header.pack_bytes // 2)
                 if (header.group, header.digest) in self._fetches:
                     self._fetched_at[header.group] = time.monotonic()
+                chunk = message.chunk  # each access copies it
                 if pace is not None:
-                    await pace(len(message.chunk) + len(message.derived.data))
+                    await pace(len(chunk) + len(message.derived.data))
                 if message.HasField("derived"):
                     await self._files.write(derived.take, message.derived)
                 else:
-                    await incoming.feed(message.chunk)
+                    await incoming.feed(chunk)
             await incoming.finish()
             if derived:
                 await self._files.write(derived.stage, header.digest)

@@ -53,8 +53,6 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.processes.logs import LoggedRequest, set_logged_request
 
-_BATCHED_BYTES_MIN = 8 * 1024 * 1024  # by then a stream has shown whether its link is slow
-
 
 class PackSender:
     """Sends packs to other nodes. Runs in the core's event loop."""
@@ -121,12 +119,11 @@ class PackSender:
             enough = asyncio.ensure_future(call.initial_metadata())  # see `PackReceiver._drain`
             try:
                 await wait(call.write(peer_pb2.StagePackRequest(header=header)))
-                async for chunk in self._chunks(batches, progress if header.growing else None):
+                async for chunk in self._chunks(batches, progress):
                     if enough.done():
                         break
-                    began = progress.write_began_at = time.monotonic()
+                    began = time.monotonic()
                     await wait(call.write(peer_pb2.StagePackRequest(chunk=chunk, grown=is_grown())))
-                    progress.wrote(len(chunk), time.monotonic() - began)
                     self.narrow_links.wrote(peer.node, len(chunk), began, time.monotonic())
                     self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
                 async for derived in self._derived(header):
@@ -194,7 +191,7 @@ class PackSender:
             raise InvalidArgument(f"offset {request.offset} is past the end")
         with observe(self._metrics, "fetch_out"):
             async with reading(self._files, self._layouts, header, request.offset) as reader:
-                async for chunk in self._chunks(self._batches(reader)):
+                async for chunk in self._chunks(self._batches(reader), Progress()):
                     await write(peer_pb2.FetchPackResponse(chunk=chunk))
                     self._metrics.pack_bytes.labels("fetch_out").inc(len(chunk))
             async for derived in self._derived(header):
@@ -227,16 +224,19 @@ class PackSender:
             yield batch
 
     async def _chunks(
-        self, batches: AsyncIterator[bytes], stream: Progress | None = None
+        self, batches: AsyncIterator[bytes], progress: Progress
     ) -> AsyncIterator[bytes]:
+        """Yields the content of each message, and records how long the caller took to send it."""
         async for batch in batches:
-            # A growing file is large and its client waits: whole batches cost a sixth less CPU.
-            is_fast = stream and stream.sent_bytes >= _BATCHED_BYTES_MIN and not stream.is_slow
-            size = len(batch) if is_fast else self._limits.chunk_bytes
+            # Whole batches cost a third less CPU, but would show a slow link's progress too rarely.
+            size = len(batch) if progress.is_fast else self._limits.chunk_bytes
             if self._pace is not None:
                 await self._pace(len(batch))
             for start in range(0, len(batch), size):
-                yield batch[start : start + size]
+                chunk = batch[start : start + size]
+                began = progress.write_began_at = time.monotonic()
+                yield chunk
+                progress.wrote(len(chunk), time.monotonic() - began)
 
 
 @contextlib.contextmanager

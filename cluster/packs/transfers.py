@@ -33,11 +33,13 @@ class Progress:
     writing_s: float = 0.0
     write_began_at: float = math.inf  # of the write that waits now
     is_alive: bool = False  # the peer answers pings, or takes bytes
+    is_fast: bool = False  # the last write was quick, and so were the earlier ones on average
 
     def wrote(self, size_bytes: int, seconds: float) -> None:
         """Records one completed write, and how long it was blocked."""
         self.sent_bytes, self.write_began_at = self.sent_bytes + size_bytes, math.inf
         self.writing_s += min(seconds, _WRITE_S_MAX)
+        self.is_fast = seconds <= size_bytes / _SLOW_BYTES_PER_S and not self.is_narrow
 
     @property
     def is_slow(self) -> bool:

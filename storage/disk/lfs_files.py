@@ -12,18 +12,17 @@ import contextlib
 import hashlib
 import os
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
+from quorepo.storage.disk.growing_file import GrowingFile
+from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout, write_new
 from quorepo.storage.disk.presence import is_dir, matching
-from quorepo.storage.disk.syncing import fsync_paths, start_writeback
+from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
 _TAG = b"L"
-# One sync of gigabytes would stall the response, and delay the journal's syncs on the same disk.
-_UNSYNCED_BYTES_MAX = 32 * 1024 * 1024
 _durable_folders: set[Path] = set()  # this process has synced the folders above them
 
 
@@ -77,23 +76,22 @@ class LfsWriter:
         self._size = size
         self._lock = threading.Lock()  # a discard may overtake a write that is under way
         self._closed = False
-        self._descriptor = -1
+        self._file = GrowingFile(self.temporary)
         self._hash = hashlib.sha256()
-        self._written = self._synced = 0
 
-    def write(self, chunks: Iterable[bytes]) -> None:
+    def write(self, chunks: Sequence[bytes]) -> None:
         """Appends to the file. Raises WrongContent beyond the announced size."""
         with self._lock:
             self._write(chunks)
 
-    def finish(self, chunks: Iterable[bytes] = ()) -> None:
+    def finish(self, chunks: Sequence[bytes] = ()) -> None:
         """Writes the last chunks, verifies the file, and moves it durably to its final path. Raises
         WrongContent.
         """
         with self._lock:
             self._write(chunks)
-            check_content(self._oid, self._size, self._hash.digest(), self._written)
-            install_lfs_files(self._layout, {self._oid: self.temporary}, self._descriptor)
+            check_content(self._oid, self._size, self._hash.digest(), self._file.size_bytes)
+            install_lfs_files(self._layout, {self._oid: self.temporary}, self._file.descriptor)
             self._close()
 
     def restart(self) -> None:
@@ -101,41 +99,26 @@ class LfsWriter:
         beginning.
         """
         with self._lock:
-            self._remove()
+            self._file.discard()
             self._hash = hashlib.sha256()
-            self._written = self._synced = 0
 
     def discard(self) -> None:
         """Removes the temporary file; harmless after `finish`."""
         with self._lock:
             self._close()
 
-    def _write(self, chunks: Iterable[bytes]) -> None:
+    def _write(self, chunks: Sequence[bytes]) -> None:
         if self._closed:
             raise InvalidArgument("the transfer was aborted")
-        if self._descriptor < 0:
-            self._descriptor = _create(self.temporary)
+        if (size := self._file.size_bytes + sum(map(len, chunks))) > self._size:
+            check_content(self._oid, self._size, b"", size)
         for chunk in chunks:
-            self._written += len(chunk)
-            if self._written > self._size:
-                check_content(self._oid, self._size, b"", self._written)
             self._hash.update(chunk)
-            _write_all(self._descriptor, chunk)
-        if self._written - self._synced < _UNSYNCED_BYTES_MAX:
-            start_writeback([self._descriptor])
-        else:
-            os.fsync(self._descriptor)
-            self._synced = self._written
+        self._file.write(chunks)
 
     def _close(self) -> None:
         self._closed = True
-        self._remove()
-
-    def _remove(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
-            self.temporary.unlink(missing_ok=True)
+        self._file.discard()
 
 
 def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> None:
@@ -145,11 +128,7 @@ def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> Non
     temporaries = {oid: layout.new_upload() for oid in contents}
     try:
         for oid, temporary in temporaries.items():
-            descriptor = _create(temporary)
-            try:
-                _write_all(descriptor, contents[oid])
-            finally:
-                os.close(descriptor)
+            write_new(temporary, contents[oid], 0o600, sync=False)
         install_lfs_files(layout, temporaries)
     except BaseException:
         for temporary in temporaries.values():
@@ -183,16 +162,6 @@ def install_lfs_files(
     above = () if folders <= _durable_folders else (layout.lfs, layout.state_dir)
     fsync_paths([*folders, *above])
     _durable_folders.update(folders)
-
-
-def _create(path: Path) -> int:
-    return os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
-
-
-def _write_all(descriptor: int, data: bytes) -> None:
-    rest = memoryview(data)
-    while rest:
-        rest = rest[os.write(descriptor, rest) :]
 
 
 def lfs_file_exists(layout: GroupLayout, oid: bytes, size: int) -> bool:

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.packs import fast_zlib
 from quorepo.storage.text_files import UndecodableText, decode_text
 
 FORMAT_VERSION = 1
@@ -146,7 +147,7 @@ def _derived(key: bytes, purpose: bytes) -> bytes:
 
 
 def _check(start: bytes, body: bytes | memoryview) -> bytes:
-    return zlib.crc32(body, zlib.crc32(start)).to_bytes(_CHECK_BYTES, "big")
+    return fast_zlib.zlib.crc32(body, zlib.crc32(start)).to_bytes(_CHECK_BYTES, "big")
 
 
 def _inflate(name: str, body: memoryview) -> bytes:

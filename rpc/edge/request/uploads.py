@@ -18,6 +18,7 @@ from time import monotonic
 from quorepo.rpc.edge.request.node_counts import BODY_BYTES, NodeCounts
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.growing_file import GrowingFile
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.presence import exists, matching
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, StorageFull, Unavailable
@@ -207,7 +208,7 @@ class Upload:
         self.path: Path = layout.new_upload()
         self.size_bytes = 0  # of the file
         self.held = b""  # instead of the file, see `receive`
-        self._descriptor = -1
+        self._file = GrowingFile(self.path)
         self._is_closed = False
         # A cancelled `receive` leaves its thread writing: closing has to wait for it, or the number
         # of the descriptor could belong to another file by then.
@@ -227,15 +228,13 @@ class Upload:
         bytes are held here instead, and no file is made.
 
         Raises:
-            LimitExceeded: more than `bytes_max` bytes arrived; the file is empty then.
+            LimitExceeded: more than `bytes_max` bytes arrived.
             StorageFull: this node's disk is below its reserve.
         """
         batch = bytearray()
         while piece := await incoming.read():
             batch += piece
             if self.size_bytes + len(batch) > bytes_max:
-                if self.size_bytes:
-                    await asyncio.to_thread(os.ftruncate, self._descriptor, 0)
                 raise LimitExceeded(
                     f"pack exceeds limits.push_bytes_max ({bytes_max} bytes)",
                     limit="limits.push_bytes_max",
@@ -259,13 +258,8 @@ class Upload:
         with self._lock:
             if self._is_closed:
                 return  # cancelled before this thread began
-            view = memoryview(batch)
             try:
-                if self._descriptor < 0:
-                    flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
-                    self._descriptor = os.open(self.path, flags, 0o600)
-                while view:
-                    view = view[os.write(self._descriptor, view) :]
+                self._file.write([batch])
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     raise StorageFull("no space for the pack on this node's disk") from error
@@ -274,9 +268,7 @@ class Upload:
     def _close(self) -> None:
         with self._lock:
             self._is_closed = True
-            if self._descriptor >= 0:
-                os.close(self._descriptor)
-                self._descriptor = -1
+            self._file.close()
 
 
 def remove_abandoned_uploads(layout: GroupLayout) -> int:

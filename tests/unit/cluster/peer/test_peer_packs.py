@@ -8,19 +8,21 @@ import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
-from quorepo.cluster.packs import derived_files, receiver, transfers
+from quorepo.cluster.packs import derived_files, receiver, sender, transfers
 from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.transfers import Progress
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
+from quorepo.storage.disk import growing_file
 from quorepo.storage.disk.layout import ensure_repository, promote_pack
 from quorepo.storage.errors import FatalError, InvalidArgument, NotFound, StorageFull, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
@@ -560,3 +562,34 @@ async def test_a_fetch_gives_way_to_a_stream_that_reports_its_whole_file_late(la
     await asyncio.gather(stream, fetch)
     assert two.held.has(1, LARGE.header.digest)
     assert counted(two, "fetch_in") == 0
+
+
+@pytest.mark.parametrize(
+    ("write_s", "sizes_kib"),
+    [
+        ([0] * 6, [256] * 4 + [1024] * 2),
+        ([1] * 12, [256] * 12),
+        ([0, 0, 0, 0, 4, 1, 1, 1, 1], [256] * 4 + [1024] + [256] * 4),
+    ],
+    ids=["fast", "slow", "slow once its buffers are full"],
+)
+async def test_only_a_fast_link_gets_whole_batches(lab, monkeypatch, write_s, sizes_kib):
+    one, pack, sizes = await lab.node("n1"), make_pack(bytes(3 * 2**20 - 1), b"i"), []
+    pack.put(one.layout)
+    clock = SimpleNamespace(monotonic=lambda: sum(write_s[: len(sizes)]))
+    monkeypatch.setattr(sender, "time", clock)
+
+    async def write(response):
+        sizes.append(len(response.chunk) // 1024)
+
+    await one.sender.serve_fetch(peer_pb2.FetchPackRequest(pack=pack.header), write)
+    assert sizes == sizes_kib
+
+
+async def test_a_large_pack_is_synced_while_it_arrives(lab, monkeypatch):
+    monkeypatch.setattr(growing_file, "_UNSYNCED_BYTES_MAX", 2 * 2**20)
+    one, two, synced = await lab.node("n1"), await lab.node("n2"), []
+    LARGE.put(one.layout)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_size))
+    await one.sender.stage(two.peer, LARGE.header)
+    assert synced[:2] == [2 * 2**20, 4 * 2**20]
