@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.database import (
@@ -75,7 +75,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.presence import exists
 from quorepo.storage.errors import DamagedState, FatalError, NotFound, Unavailable
 
-_MOVES_MAX = 1000
 _IDLE_CONNECTIONS_MAX = 8
 
 
@@ -212,34 +211,6 @@ class StateReader:
             check_history(connection, "transactions", repository_id, after_counter, *until)
             check_history(connection, "ref_changes", repository_id, after_counter, *until)
         return [RefChangeRow._make(row) for row in rows]
-
-    def recent_moves_from(
-        self, repository_id: str, oids: Collection[bytes] | None, age_ms: int, since_ms: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Returns (ref, object id) for the refs that moved away from one of `oids` in the last
-        `age_ms` of log time and after `since_ms`.
-
-        It scans the history of that period. If `oids` is None, returns the newest moves of that
-        time.
-        """
-        wanted = f"IS NOT NULL ORDER BY counter DESC LIMIT {_MOVES_MAX}"
-        if oids is not None:
-            wanted = f"IN ({', '.join('?' * len(oids))})"
-        with self._reading() as (_, connection):
-            now_ms = log_time_ms(connection)
-            before = counter_at(connection, repository_id, max(now_ms - age_ms, since_ms))
-            moves = connection.execute(
-                "SELECT counter, name, old_oid FROM ref_changes WHERE repository_id = ?"  # noqa: S608
-                f" AND counter > ? AND old_oid {wanted}",
-                (repository_id, before, *(oids or ())),
-            ).fetchall()
-            if moves:  # they let the caller fetch objects that no ref has now
-                # Before the first move may lie an import's thousands of new refs, which grant
-                # nothing. There, only the place where the search began is checked.
-                check_rows(connection, "ref_changes", repository_id, before + 1, 0)
-                first = min(counter for counter, _, _ in moves)
-                check_history(connection, "ref_changes", repository_id, first - 1)
-            return list(dict.fromkeys((name, oid) for _, name, oid in moves))
 
     def creator(self, repository_id: str) -> str:
         """Returns the actor of a repository's first transaction; empty for an unknown id."""

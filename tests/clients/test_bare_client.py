@@ -175,4 +175,4 @@ def test_a_push_of_whole_objects_is_taken_and_answered_with_silence(
 def test_a_refusal_is_an_err_line(server: EdgeUnderTest, work: WorkTree, path: str) -> None:
     body = packet(f"want {'ab' * 20}\n".encode()) + b"0000" + packet(b"done\n")
     answer = request(server, "POST", f"/{path}/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
-    assert packets(answer.body)[0] == f"ERR upload-pack: not our ref {'ab' * 20}".encode()
+    assert packets(answer.body)[0].startswith(f"ERR upload-pack: not our ref {'ab' * 20}".encode())

@@ -1,8 +1,7 @@
 """Hides the refs of `git.hidden_refs` from API callers who are not admins.
 
 A hidden ref is not there for others: not by its name, not in a list, not in a count and not as
-HEAD. The API shows what only such a ref reaches by its id, to callers who may read the past. git
-clients do not get it (`storage/git/builder/reachability.py`).
+HEAD. Only the API shows what only such a ref reaches, by its id, to callers who may read the past.
 """
 
 from __future__ import annotations
@@ -14,11 +13,13 @@ from functools import partial
 from quorepo.cluster.state.lookups.key_ranges import at_or_below
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.open_past import SINCE_CREATION_MS
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.ref_table import RefMap
+from quorepo.storage.git.tables.fork_reach import ReadablePast
 
 
 class VisibleRefs:
@@ -37,14 +38,28 @@ class VisibleRefs:
     def shown_to(self, identity: Identity, view: RepositoryView) -> RepositoryView:
         """Returns the view without the refs that are hidden from this caller. Reads nothing."""
         hidden = self.hidden_from(identity)
-        return _Visible(view, hidden) if hidden else view
+        return _Visible(view, hidden, ReadablePast()) if hidden else view
 
     def read_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
         """Returns the view without the refs and the unreachable objects that are hidden from an API
         caller.
         """
-        hidden, since_ms = self.hidden_from(identity), self._guard.readable_since_ms(identity, view)
-        return _Visible(view, hidden, since_ms) if hidden or since_ms else view
+        hidden = self.hidden_from(identity)
+        past = self._readable_past(identity, view, hidden)
+        return _Visible(view, hidden, past) if past.since_ms else self.shown_to(identity, view)
+
+    def fetched_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
+        """Returns the view for a caller's fetch. It differs from `read_by` only for those who may
+        read the whole past: they too get only what a visible ref has reached.
+        """
+        hidden = self._git.hidden_prefixes
+        past = self._readable_past(identity, view, hidden)
+        return _Visible(view, hidden, past._replace(since_ms=past.since_ms or SINCE_CREATION_MS))
+
+    def _readable_past(
+        self, identity: Identity, view: RepositoryView, hidden: tuple[bytes, ...]
+    ) -> ReadablePast:
+        return ReadablePast(self._guard.readable_since_ms(identity, view), hidden)
 
     def check_not_hidden(self, identity: Identity, names: Iterable[bytes]) -> None:
         """Checks a change of refs, without revealing whether a hidden ref exists.
@@ -69,11 +84,12 @@ class _Visible(DerivedView):
     It reads through the full view, which caches the results.
     """
 
-    def __init__(self, whole: RepositoryView, hidden: tuple[bytes, ...], since_ms: int = 0) -> None:
+    def __init__(
+        self, whole: RepositoryView, hidden: tuple[bytes, ...], past: ReadablePast
+    ) -> None:
         super().__init__(whole)
         self._without = hidden
-        self.since_ms = since_ms
-        self.uncounted_refs = hidden if since_ms else ()
+        self.past = past
         if hidden:
             self.hides_refs = True
             self.refs = _Refs(whole.refs, hidden)

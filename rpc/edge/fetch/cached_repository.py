@@ -44,6 +44,7 @@ from quorepo.storage.git.protocol.fetch_request import (
     Negotiation,
     ObjectInfoRequest,
 )
+from quorepo.storage.git.protocol.object_info import ObjectInfo
 from quorepo.storage.git.protocol.upload_pack import ls_refs, resolve_wanted_refs
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
@@ -109,12 +110,10 @@ class CachedRepository(ServedRepository):
         with Phase("refs"):
             return await self._parts.reads.states.in_thread(lambda: ls_refs(request, refs))
 
-    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
-        """Downloads the missing objects of an `object-info` request from the forge, and returns the
-        repository view to answer from.
-        """
+    async def object_infos(self, request: ObjectInfoRequest) -> list[ObjectInfo | None]:
+        """Describes the objects that the forge shows, after downloading the missing ones."""
         view, _ = await self._cache.prepare(FetchRequest(2, request.oids))
-        return view
+        return await self._infos_by_refs(view, request)
 
     async def bundle_uri(self) -> str | None:
         """Returns None, because a cache of a forge offers no bundle to begin a clone."""
@@ -197,6 +196,3 @@ class _CacheFetchHandler(FetchHandler):
             if warning := self._cache.warning:  # the forge may well have it
                 raise Unavailable(f"{error.message}; {warning.strip()}") from error
             raise
-
-    async def _tips_for_checkout(self, view: RepositoryView) -> list[bytes]:
-        return []

@@ -25,7 +25,6 @@ from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated
 from quorepo.storage.git.builder.base_bundle import bundle_uri_answer
-from quorepo.storage.git.builder.fetch_jobs import ObjectInfos
 from quorepo.storage.git.protocol.advertise import CAPABILITY_KEEPALIVE
 from quorepo.storage.git.protocol.fetch_answer import refusal
 from quorepo.storage.git.protocol.fetch_request import (
@@ -121,7 +120,7 @@ class Fetches(FetchDependencies):
         Raises:
             NotFound: no such repository. Nothing was written to `reply`.
             Unavailable: this node cannot open it now. Nothing was written to `reply`.
-            Unauthenticated: a caller without a credential wants a former tip, or a cache's forge
+            Unauthenticated: a caller without a credential is refused an object, or a cache's forge
                 asks for another credential.
             ConnectionError, CancelledError: the client is gone.
         """
@@ -159,10 +158,7 @@ class Fetches(FetchDependencies):
             return await repository.ls_refs(request)
 
         if isinstance(request, ObjectInfoRequest):
-            view = await repository.view_for_objects(request)
-            tips = await self.reads.states.in_thread(lambda: view.git_view().tips())
-            infos = await self.builds.run(ObjectInfos(request.oids, tips), view.describe())
-            return [object_info_answer(request, infos)]
+            return [object_info_answer(request, await repository.object_infos(request))]
 
         if isinstance(request, BundleUriRequest):
             if not self.git.bundle_uri:

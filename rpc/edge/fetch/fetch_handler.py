@@ -34,7 +34,7 @@ from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.phases import Phase, spent_s
 from quorepo.rpc.edge.request.reply import Keepalive, Reply
-from quorepo.rpc.edge.request.request_context import current_request, error_to_report, note_failure
+from quorepo.rpc.edge.request.request_context import error_to_report, note_failure, required_request
 from quorepo.storage.errors import (
     DamagedPack,
     NotFound,
@@ -45,6 +45,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.builder.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.builder.negotiation import try_negotiate_inline
+from quorepo.storage.git.builder.reachability import not_our_ref
 from quorepo.storage.git.builder.small_fetch import small_pack
 from quorepo.storage.git.protocol.fetch_answer import (
     EARLY_KEEPALIVE,
@@ -60,20 +61,18 @@ from quorepo.storage.git.protocol.fetch_answer import (
 )
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.protocol.upload_pack import excluded_tips, included_tags
-from quorepo.storage.git.tables.commit_reader import existing_oids
+from quorepo.storage.git.tables.fork_reach import UNREADABLE_STEP
 from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, run_with_budget, spend
 from quorepo.storage.processes.logs import fields
 
 log = logging.getLogger(__name__)
 
 _STEPS_PER_LINE = 0.2  # of the read budget, for hashing or sorting a request's object ids
-_FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
-_CHECKOUT_GRACE_S = 3600.0  # for which a partial clone gets the files of a former tip
 Opener = Callable[[str], Awaitable[RepositoryView]]
 
 
 class _CredentialWanted(Unauthenticated):
-    """Raised when an anonymous fetch of a public repository wants a commit that needs a login.
+    """Raised when an anonymous fetch of a public repository is refused an object.
 
     The error results in a 401, because git sends its credential only after that status.
     """
@@ -313,100 +312,88 @@ class FetchHandler:
         request, sources, path = self._request, self._parts.reads.sources, self._view.address
         try:
             return await self._negotiate()
-        except NotFound:
+        except NotFound as refusal:
             keepalive = EARLY_KEEPALIVE if request.sideband_all else b""
             async with Keepalive(self._reply, keepalive) as alive:
                 waited = await sources.refresh(
                     path, "missing", lambda text: alive.say(progress_frames(request, text))
                 )
             if not waited and not sources.warning(path):
+                self._ask_for_credential(refusal)
                 raise
         try:
             return await self._negotiate()
         except NotFound as error:
             if warning := sources.warning(path):  # the source may well have it
                 raise Unavailable(f"{error.message}; {warning.strip()}") from error
+            self._ask_for_credential(error)
             raise
 
-    async def _negotiate(self) -> tuple[bytes, Negotiation]:
-        """Negotiates the fetch. Retries after a read index if this node does not know a want, or if
-        packs have just been replaced.
-
-        Returns what the client may see, as a digest, and the outcome.
+    def _ask_for_credential(self, refusal: NotFound) -> None:
+        """Raises _CredentialWanted if an anonymous caller was refused a want. It does so for every
+        id, because asking only where a login helps would confirm that the object exists.
         """
-        try:
-            return await self._negotiate_with(self._view)
-        except NotFound, DamagedPack:
-            self._view = await self._open_current(self._view.address)
-        try:
-            return await self._negotiate_with(self._view)
-        except NotFound:
-            if not (former := await self._former_tips()):
-                if self._parts.stale_reads.age_ms is not None:
-                    # others may have it, and this node cannot tell
-                    await self._parts.reads.states.confirm()
-                raise
-            return await self._negotiate_with(self._view, former)
-
-    async def _former_tips(self) -> list[bytes]:
-        """Returns the wants that were ref tips before a forced push.
-
-        A client may have seen them earlier, or a job was queued for them. Some readers get them
-        only for minutes.
-        """
-        if self._view.address != self._view.path:
-            return []  # a moment has only its own refs
-        ctx = current_request()
-        assert ctx is not None, "every protocol serves its requests inside a context"
-        since_ms = self._parts.guard.readable_since_ms(ctx.identity, self._view)
-        grace_s = self._parts.storage_config.prune_grace_s
-        others = set(self._request.wants[:_FORMER_WANTS_MAX])
-        named_after = partial(self._parts.reads.former_tips, self._view, others, grace_s)
-        former = await named_after(since_ms)
-        if since_ms and not ctx.identity.user and await named_after(0) != former:
+        if "want" in refusal.metadata and not required_request().identity.user:
             raise _CredentialWanted(
-                "no ref reaches this commit any more, so it needs a credential",
-                next_step="use the token of a user who has a grant on the repository",
-            )
-        return former
+                refusal.message, next_step="log in: only users with a grant get older commits"
+            ) from refusal
 
-    async def _tips_for_checkout(self, view: RepositoryView) -> list[bytes]:
-        """Returns recent former tips if a partial clone asks for files, because somebody may have
-        force-pushed since the clone began. This lookup cannot wait for a refusal, which reads
-        every tree of the history."""
-        request, reads, ctx = self._request, self._parts.reads, current_request()
-        if not (request.filter and request.wants and ctx) or view.address != view.path:
-            return []
-        if await self._off_loop(lambda: request.wants[0] in view.git_view().tips()):
-            return []
-        since_ms = self._parts.guard.readable_since_ms(ctx.identity, view)
-        grace_s = min(_CHECKOUT_GRACE_S, self._parts.storage_config.prune_grace_s)
-        former = await reads.former_tips(view, None, grace_s, since_ms)
-        # An early prune may have taken some.
-        return former and await reads.states.in_thread(lambda: existing_oids(view.packs, former))
+    async def _negotiate(self) -> tuple[bytes, Negotiation]:
+        """Negotiates the fetch, and returns the digest of the view and the outcome.
+
+        The first attempt confirms only what the present refs reach, so all callers share its
+        result. If it fails, this node may lag, packs may have been replaced, or the wants may lie
+        in the past.
+        """
+        is_moment = self._view.address != self._view.path  # which has only its own refs
+        with contextlib.suppress(NotFound, DamagedPack):
+            return await self._negotiate_with(self._view, reads_all_trees=is_moment)
+
+        self._view = await self._open_current(self._view.address)
+        try:
+            return await self._negotiate_with(
+                self._view, () if is_moment else await self._checked()
+            )
+        except NotFound:
+            if self._parts.stale_reads.age_ms is not None:
+                await self._parts.reads.states.confirm()  # others may have it
+            raise
+
+    async def _checked(self) -> list[bytes]:
+        """Returns the wants that are no tips. Raises NotFound for the first one that the caller may
+        not read, whether or not it exists.
+        """
+        view, wants = self._view, self._request.wants
+        others = await self._off_loop(lambda: sorted(set(wants).difference(view.git_view().tips())))
+        seen = self._parts.visible_refs.fetched_by(required_request().identity, view)
+        readable = await self._parts.fork_walks.readable(seen, others)
+        for oid in others:
+            if oid not in readable:
+                raise not_our_ref(oid, UNREADABLE_STEP)
+        return others
 
     async def _negotiate_with(
-        self, view: RepositoryView, former: Sequence[bytes] = ()
+        self, view: RepositoryView, checked: Sequence[bytes] = (), *, reads_all_trees: bool = True
     ) -> tuple[bytes, Negotiation]:
-        """Negotiates the fetch, in which the old ref tips `former` may be wanted too, and returns
-        the view's digest and the result.
+        """Negotiates the fetch, and returns the view's digest and the result. The wants `checked`
+        count as tips. `reads_all_trees` is as in `check_wants`.
         """
         request = self._request
-        if former := former or await self._tips_for_checkout(view):
-            self._reply_key = None  # another caller, or a later one, may not get these tips
+        if checked:
+            self._reply_key = None  # a cached reply is sent without a check of its caller
 
         def keys() -> tuple[bytes, bytes]:
             seen = view_digest(view)
-            return seen, negotiation_key(seen, request, former)
+            return seen, negotiation_key(seen, request, checked, reads_all_trees)
 
         def find(request: FetchRequest) -> Negotiation | Negotiate:
             refs = view.git_view()
-            tips = [*refs.tips(), *former]
+            tips = [*refs.tips(), *checked]
             is_plain = not (request.haves or request.deepens or request.client_shallow)
             if self._parts.reads.loads.is_on and is_plain and set(request.wants).issubset(tips):
                 return Negotiation()  # without packs, so that their load can show progress
             found = try_negotiate_inline(view.packs, request, tips)
-            return found or Negotiate(request, tips, excluded_tips(request, refs))
+            return found or Negotiate(request, tips, excluded_tips(request, refs), reads_all_trees)
 
         async def ask() -> Negotiation:
             own = await self._without_unreached(view, request)

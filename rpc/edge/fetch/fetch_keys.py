@@ -64,14 +64,16 @@ def weighted_lines(request: FetchRequest) -> int:
     return ids + _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
 
 
-def negotiation_key(view: bytes, request: FetchRequest, former: Iterable[bytes]) -> bytes:
+def negotiation_key(
+    view: bytes, request: FetchRequest, checked: Iterable[bytes], reads_all_trees: bool = True
+) -> bytes:
     """Returns the cache key for the result of a fetch's negotiation. `view` is the hash of the
-    repository's refs and packs (`view_digest`), and `former` has the recent old values of refs that
-    this caller may still fetch.
+    repository's refs and packs (`view_digest`). `checked` has the wants that this caller was found
+    to be allowed, so only callers who passed the same check share the result.
     """
     ignored = _FORM + _UNREAD_BY_WORKERS
     fields = {name: value for name, value in vars(request).items() if name not in ignored}
-    return _digest([b"negotiation", view, encode(fields), *former])
+    return _digest([b"negotiation", view, encode([fields, reads_all_trees]), *checked])
 
 
 def source_digest(view: RepositoryView, request: FetchRequest) -> bytes:

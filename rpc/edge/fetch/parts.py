@@ -7,6 +7,7 @@ import dataclasses
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.fetch.builds import Builds
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
@@ -33,6 +34,7 @@ class FetchDependencies:
     reads: Reads
     small_replies: SmallReplies
     stale_reads: StaleReads
+    visible_refs: VisibleRefs
     failures: Failures
     metrics: EdgeMetrics
     git: GitSection

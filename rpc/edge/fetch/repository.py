@@ -19,11 +19,13 @@ from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.request_context import current_request
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Notify
+from quorepo.storage.git.builder.fetch_jobs import ObjectInfos
 from quorepo.storage.git.protocol.fetch_request import (
     FetchRequest,
     LsRefsRequest,
     ObjectInfoRequest,
 )
+from quorepo.storage.git.protocol.object_info import ObjectInfo
 from quorepo.storage.moments import path_of
 
 
@@ -79,10 +81,8 @@ class ServedRepository(abc.ABC):
         """Returns the answer to `ls-refs`, in pieces."""
 
     @abc.abstractmethod
-    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
-        """Returns the repository view whose refs decide which objects git's `object-info` may
-        describe.
-        """
+    async def object_infos(self, request: ObjectInfoRequest) -> list[ObjectInfo | None]:
+        """Returns each object's size and type; None if the client could not fetch it."""
 
     @abc.abstractmethod
     async def bundle_uri(self) -> str | None:
@@ -98,6 +98,13 @@ class ServedRepository(abc.ABC):
 
         `request` is the result of `resolve_wanted_refs`.
         """
+
+    async def _infos_by_refs(
+        self, view: RepositoryView, request: ObjectInfoRequest
+    ) -> list[ObjectInfo | None]:
+        """Describes the objects that the view's own refs reach."""
+        tips = await self._parts.reads.states.in_thread(lambda: view.git_view().tips())
+        return await self._parts.builds.run(ObjectInfos(request.oids, tips), view.describe())
 
     async def _open_for_advertisement(self, version: int) -> RepositoryView:
         return await self._defer_read_index(version) or await self._open_current(self._path)

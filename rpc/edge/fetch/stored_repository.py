@@ -20,8 +20,10 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.sources import Need
 from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.reply import Reply
+from quorepo.rpc.edge.request.request_context import required_request
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.git.builder.fetch_jobs import ObjectInfos
 from quorepo.storage.git.protocol.advertise import (
     advertise_capabilities_v2,
     advertise_upload_pack_v0,
@@ -32,6 +34,7 @@ from quorepo.storage.git.protocol.fetch_request import (
     ObjectInfoRequest,
     V2Request,
 )
+from quorepo.storage.git.protocol.object_info import ObjectInfo
 from quorepo.storage.git.protocol.upload_pack import ls_refs, resolve_wanted_refs
 from quorepo.storage.moments import path_of
 from quorepo.storage.names import AT
@@ -128,11 +131,16 @@ class StoredRepository(ServedRepository):
             answer = await reads.states.in_thread(lambda: ls_refs(request, view.git_view()))
         return reads.sources.corrected(view.address, answer)
 
-    async def view_for_objects(self, request: ObjectInfoRequest) -> RepositoryView:
-        """Returns the repository view whose refs decide which objects git's `object-info` may
-        describe.
-        """
-        return self.view
+    async def object_infos(self, request: ObjectInfoRequest) -> list[ObjectInfo | None]:
+        """Returns each object's size and type; None if the client could not fetch it."""
+        parts, view = self._parts, self.view
+        if AT in self._path:
+            return await self._infos_by_refs(view, request)
+
+        seen = parts.visible_refs.fetched_by(required_request().identity, view)
+        oids = list(await parts.fork_walks.readable(seen, request.oids))
+        infos = await parts.builds.run(ObjectInfos(tuple(oids), oids), view.describe())
+        return list(map(dict(zip(oids, infos, strict=True)).get, request.oids))
 
     async def bundle_uri(self) -> str | None:
         """Returns the URL of a Git bundle that can begin a clone; None if this client gets none."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from quorepo.cluster.state.lookups.forks import pushed_packs
 from quorepo.cluster.state.machine.lookups.lfs import LfsRow
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.forks import NeedsLongWalk
+from quorepo.rpc.edge.reads.forks import NeedsLongWalk, stored_among
 from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -28,6 +29,7 @@ from quorepo.storage.processes.tasks import log_failure, shielded
 from quorepo.storage.workers.jobs import Job
 
 _WALK_S = 1.0  # of one job
+_OIDS_AT_ONCE = 50_000  # `Forks` must have room for the answers
 
 
 class ForkWalks:
@@ -42,6 +44,21 @@ class ForkWalks:
         self._reads = reads
         self._metrics = metrics
         self._limits = limits
+
+    async def readable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those `oids` that are stored, and that the caller of `view` may read by their
+        ids. The view comes from `VisibleRefs`. Raises as `with_long_walks`.
+        """
+        readable: set[bytes] = set()
+        for some in itertools.batched(oids, _OIDS_AT_ONCE, strict=False):
+            find = functools.partial(self._reads.forks.readable, view, some)
+            readable |= await self._inline_or_with_walks(view, find)
+        return readable
+
+    async def _inline_or_with_walks[T](self, view: RepositoryView, read: Callable[[], T]) -> T:
+        with contextlib.suppress(TooMuchWork):
+            return run_with_budget(read, ReadBudget())
+        return await self.with_long_walks(view, read)
 
     async def with_long_walks[T](self, view: RepositoryView, read: Callable[[], T]) -> T:
         """Runs `read` in a reader thread; if it needs a long history walk to find what a fork's
@@ -160,17 +177,11 @@ class ForkWalks:
         """
 
         def find() -> tuple[set[bytes], set[bytes]]:
-            stored = []
-            for blob in pointers:
-                charge(0)
-                if blob in view.packs:
-                    stored.append(blob)
+            stored = stored_among(view, pointers)
             reached = self._reads.forks.reached(view, stored)
             return {pointers[blob] for blob in stored}, {pointers[blob] for blob in reached}
 
-        with contextlib.suppress(TooMuchWork):
-            return run_with_budget(find, ReadBudget())
-        return await self.with_long_walks(view, find)
+        return await self._inline_or_with_walks(view, find)
 
     async def unreached(
         self, view: RepositoryView, oids: Collection[bytes], *, with_contents: bool = False
@@ -189,9 +200,7 @@ class ForkWalks:
                     guarded.add(oid)
             return guarded - self._reads.forks.reached(view, guarded)
 
-        with contextlib.suppress(TooMuchWork):
-            return run_with_budget(find, ReadBudget())
-        return await self.with_long_walks(view, find)
+        return await self._inline_or_with_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
         """Returns those `oids` that a fork's refs may not point to: objects that it inherited with

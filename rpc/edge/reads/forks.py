@@ -88,6 +88,13 @@ class Forks:
         with self._current(view) as fork:
             return RefValues(_epoch(view), list(fork.values))
 
+    def readable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Returns those `oids` that are stored, and that the caller of `view` may read by their
+        ids. Raises NeedsLongWalk.
+        """
+        stored = stored_among(view, oids)
+        return self.reached(view, stored) if view.hides_unreached else stored
+
     def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
         """Returns those stored `oids` that are reachable from a fork's refs, or once were. Raises
         NeedsLongWalk.
@@ -154,9 +161,10 @@ class Forks:
                 leave_event_loop()
                 values = self._readers[view.group].read(
                     lambda state: ref_values(
-                        state, view.history_id, fork.counter, view.since_ms, view.uncounted_refs
+                        state, view.history_id, fork.counter, view.since_ms, view.past.hidden
                     )
                 )
+                values.update(view.past.commits)
                 if view.is_synthetic:  # the state does not have its refs
                     values.update(filter(None, (*view.refs.values(), view.row.detached_head)))
                 fork.values |= values
@@ -167,8 +175,18 @@ class Forks:
             fork.lock.release()
 
 
+def stored_among(view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+    """Returns those `oids` that the view's packs have."""
+    stored = set()
+    for oid in oids:
+        charge(0)
+        if oid in view.packs:
+            stored.add(oid)
+    return stored
+
+
 def _epoch(view: RepositoryView) -> Epoch:
-    return view.row.incarnation, view.row.prune_epoch, view.since_ms, view.uncounted_refs
+    return view.row.incarnation, view.row.prune_epoch, view.past
 
 
 def _verdict(

@@ -190,8 +190,7 @@ class HistoryReads:
         """
         own, source, named = foreign
         checked = {named, revisions.peel(History(source.packs), named)[0]}.intersection(oids)
-        stored = {oid for oid in oids if oid in own.packs} - checked
-        return checked | (self._reads.forks.reached(own, stored) if own.hides_unreached else stored)
+        return checked | self._reads.forks.readable(own, set(oids) - checked)
 
     def note_reached(self, view: RepositoryView, oid: bytes) -> None:
         """Records that an object is reachable, because it was found in the tree of a visible

@@ -387,21 +387,6 @@ class Reads:
         """
         return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
-    async def former_tips(
-        self, view: RepositoryView, oids: Collection[bytes] | None, age_s: float, since_ms: int
-    ) -> list[bytes]:
-        """Returns those `oids` that were recently the value of a visible ref that has since moved;
-        if `oids` is None, the newest such old values.
-
-        Recent means within the last `age_s` seconds, and after `since_ms`. Deleted refs do not
-        count.
-        """
-        reader = self._readers[view.group]
-        found = await self.states.in_thread(
-            lambda: reader.recent_moves_from(view.repository_id, oids, int(age_s * 1000), since_ms)
-        )
-        return sorted({oid for name, oid in found if view.resolve(name) is not None})
-
     async def path_row(self, path: str) -> PathRow | None:
         """Returns the directory's row for a path, whether or not its repository exists yet."""
         row = await self.states.in_thread(lambda: self._directory.path(path))

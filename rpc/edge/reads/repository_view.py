@@ -29,6 +29,7 @@ from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.peeled_file import Peeled, peel
 from quorepo.storage.git.protocol.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.git.protocol.ref_table_file import RefsOrigin
+from quorepo.storage.git.tables.fork_reach import ReadablePast
 from quorepo.storage.moments import Moment
 from quorepo.storage.names import AT
 from quorepo.storage.objectformat import ObjectFormat
@@ -128,8 +129,12 @@ class RepositoryView:
         self.hides_refs = False  # from a caller of the API
         self.is_synthetic = False  # a preview, which the state does not have
         self.history_id = self.row.repository_id  # of the repository whose past refs count
-        self.since_ms = 0  # only the refs after this time count for the caller of the API
-        self.uncounted_refs: tuple[bytes, ...] = ()  # prefixes of the refs that never count for it
+        self.past = ReadablePast()  # limits what the caller may read by id
+
+    @property
+    def since_ms(self) -> int:
+        """The time since which the values of refs count for the caller; 0 if it is not limited."""
+        return self.past.since_ms
 
     @property
     def hides_unreached(self) -> bool:

@@ -7,6 +7,9 @@ if `fetch_answer.sends_pack` says so.
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from cachetools import LRUCache
@@ -35,8 +38,9 @@ _REPOSITORIES_CACHED_MAX = 4
 
 # A client of a partial clone asks for one object after the other. About 100 bytes per object.
 _VISIBLE_CACHED_MAX = 1_000_000
+_WALKS_CACHED_MAX = 3  # from HEAD, from the present refs, and from a reader's past
 
-_visible: dict[tuple[object, ...], VisibleObjects] = {}
+_visible: LRUCache[tuple[object, ...], VisibleObjects] = LRUCache(_WALKS_CACHED_MAX)
 _commit_caches: LRUCache[tuple[Path, int, str], CommitCache] = LRUCache(_REPOSITORIES_CACHED_MAX)
 
 
@@ -48,23 +52,19 @@ class Negotiate(Job[Negotiation]):
     request: FetchRequest
     tips: list[bytes]
     deepen_not: list[bytes]
+    reads_all_trees: bool = True  # see `check_wants`
 
     def run(self, context: JobContext) -> Negotiation:
         """Finds a fetch's common commits and shallow boundary, and whether to send the pack."""
         reader, request, tips = _reader(context.repository), self.request, self.tips
-        visible = None
-        deepens_shallow = request.deepens and request.client_shallow
-        if deepens_shallow or not set(tips).issuperset(request.wants):
-            visible = _visible_objects(context.repository, reader, tips)
-        try:
-            result = negotiation_module.negotiate(reader, request, tips, self.deepen_not, visible)
-        except QuorepoError:
-            # A walk that failed half way must not be continued.
-            _visible.clear()
-            raise
-        if visible is not None and len(visible) > _VISIBLE_CACHED_MAX:
-            _visible.clear()
-        return result
+        negotiate = partial(
+            negotiation_module.negotiate, reader, request, tips, self.deepen_not,
+            reads_all_trees=self.reads_all_trees,
+        )  # fmt: skip
+        if set(tips).issuperset(request.wants) and not (request.deepens and request.client_shallow):
+            return negotiate()
+        with visible_objects(context.repository, tips) as visible:
+            return negotiate(visible)
 
 
 class BuiltPack(Struct):
@@ -147,13 +147,8 @@ class ObjectInfos(Job[list[ObjectInfo | None]]):
 
     def run(self, context: JobContext) -> list[ObjectInfo | None]:
         """Returns each requested object's size and type; None if no visible ref reaches it."""
-        reader = _reader(context.repository)
-        visible = _visible_objects(context.repository, reader, self.tips)
-        try:
-            return visible_infos(reader.objects, self.oids, visible)
-        except QuorepoError:
-            _visible.clear()
-            raise
+        with visible_objects(context.repository, self.tips) as visible:
+            return visible_infos(context.repository.open(), self.oids, visible)
 
 
 class FindBundle(Job[Bundle | None]):
@@ -196,19 +191,29 @@ class Derive(Job[None]):
 
 
 def clear_reachability_cache() -> None:
-    """Clears this worker's cached reachability walk, which keeps its repository's packs open."""
+    """Clears this worker's cached reachability walks, which keep their repositories' packs open."""
     _visible.clear()
 
 
-def _visible_objects(
-    repository: PackSetDescription, reader: CommitReader, tips: list[bytes]
-) -> VisibleObjects:
-    """Returns the objects that `tips` reach; reuses the last walk if repository and tips match."""
+@contextlib.contextmanager
+def visible_objects(repository: PackSetDescription, tips: list[bytes]) -> Iterator[VisibleObjects]:
+    """Yields the objects that `tips` reach. Continues a recent walk from the same tips."""
     key = (repository.key, *tips)
-    if key not in _visible:
-        _visible.clear()
-        _visible[key] = VisibleObjects(reader, tips)
-    return _visible[key]
+    visible = _visible.pop(key, None)
+    if visible is None:
+        visible = VisibleObjects(_reader(repository), tips)
+
+    try:
+        yield visible
+    except QuorepoError as error:
+        if "want" in error.metadata:  # after any other error, a walk may have failed half way
+            _visible[key] = visible
+        raise
+    else:
+        _visible[key] = visible
+    finally:
+        while sum(map(len, _visible.values())) > _VISIBLE_CACHED_MAX:
+            _visible.popitem()
 
 
 def _reader(repository: PackSetDescription) -> CommitReader:

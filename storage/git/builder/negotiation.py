@@ -34,13 +34,15 @@ def negotiate(
     tips: Sequence[bytes],
     deepen_not: Sequence[bytes] = (),
     visible: VisibleObjects | None = None,
+    *,
+    reads_all_trees: bool = True,
 ) -> Negotiation:
     """Finds a fetch's common objects and shallow boundary, and whether the server is ready.
 
-    `visible` reuses an earlier walk from the same tips. Raises NotFound for a want that no tip
-    reaches, InvalidArgument for an impossible depth.
+    `visible` reuses an earlier walk from the same tips. Raises as `check_wants`, and
+    InvalidArgument for an impossible depth.
     """
-    check_wants(reader, request.wants, tips, visible)
+    check_wants(reader, request.wants, tips, visible, reads_all_trees=reads_all_trees)
     if not (request.haves or request.deepens):
         return Negotiation()
 

@@ -1,7 +1,7 @@
-"""Checks that a visible ref reaches each wanted object, before every fetch.
+"""Finds the objects that a set of tips reaches, mostly from the packs' tables.
 
-A want that is not a visible tip is searched for in the history of the tips. Nothing that only a
-deleted or hidden ref reaches passes, and a refusal does not reveal whether the object exists.
+A negotiation confirms its wants with it. What the tips do not reach may still be readable: the edge
+decides that (`rpc/edge/reads/forks.py`).
 """
 
 from __future__ import annotations
@@ -195,14 +195,11 @@ class VisibleObjects:
 
     def __contains__(self, oid: object) -> bool:
         """Whether a tip reaches the object. It may be newer than this walk's packs."""
+        assert isinstance(oid, bytes)
         objects = self._reader.objects
-        if oid in self._found:
-            return True
-        if not isinstance(oid, bytes) or oid not in objects:
-            return False
         if self.is_reachable_by_tables(oid):
             return True
-        if objects.object_type(oid) in (COMMIT, TAG):
+        if oid not in objects or objects.object_type(oid) in (COMMIT, TAG):
             return False
         self._has_all_trees = not self._is_found_by(self._full_walk, oid)
         return not self._has_all_trees
@@ -215,6 +212,8 @@ class VisibleObjects:
         objects = self._reader.objects
         if oid in self._found:
             return True
+        if oid not in objects:
+            return False
 
         if not self._has_all_trees:
             self._found.update(self._read_ahead.advance())
@@ -301,25 +300,30 @@ def check_wants(
     wants: Sequence[bytes],
     tips: Sequence[bytes],
     visible: VisibleObjects | None = None,
+    *,
+    reads_all_trees: bool = True,
 ) -> None:
     """Raises NotFound, with git's own message, if an object that a fetch wants is missing or is not
     reachable from the ref `tips`.
 
-    `visible` lets it reuse an earlier walk from the same tips.
+    `visible` lets it reuse an earlier walk from the same tips. Without `reads_all_trees` it also
+    refuses the trees and files that the packs' tables do not confirm.
     """
     for want in wants:
         if want not in reader.objects:
-            raise _not_ours(want)
+            raise not_our_ref(want)
     wanted_tips = set(wants).intersection(tips)
     others = [want for want in wants if want not in wanted_tips]
     if not others:
         return
     if visible is None:
         visible = VisibleObjects(reader, tips)
+    is_visible = visible.__contains__ if reads_all_trees else visible.is_reachable_by_tables
     for want in others:
-        if want not in visible:
-            raise _not_ours(want)
+        if not is_visible(want):
+            raise not_our_ref(want)
 
 
-def _not_ours(oid: bytes) -> NotFound:
-    return NotFound(f"upload-pack: not our ref {oid.hex()}")
+def not_our_ref(oid: bytes, next_step: str = "") -> NotFound:
+    """Returns the refusal of a want, in git's own words."""
+    return NotFound(f"upload-pack: not our ref {oid.hex()}", next_step=next_step, want=oid.hex())

@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import chain
+from typing import NamedTuple
 
 from cachetools import LRUCache
 from msgspec import Struct, field
@@ -32,9 +33,25 @@ MARKS_PER_OBJECT = 120  # take as much memory
 _STEPS_PER_MARKING = 128  # a shorter walk opens no table
 _LOOKUPS_PER_STEP = 8  # of a read budget
 
-# The incarnation, the prune epoch, the time since which ref values count, and the prefixes of the
-# refs that do not count.
-type Epoch = tuple[int, int, int, tuple[bytes, ...]]
+# The same for an object that is withheld and one that never existed.
+UNREADABLE_STEP = (
+    "if a force push or a deletion removed it before your access began, ask a writer for a ref to "
+    "it, or for a job's token from `quorepo access token --commit ID`"
+)
+
+
+class ReadablePast(NamedTuple):
+    """What a caller may read of a repository's past: all that these starting points reach.
+
+    It is a part of each key under which the results of walks are cached.
+    """
+
+    since_ms: int = 0  # the values that refs had at this log time or later count
+    hidden: tuple[bytes, ...] = ()  # prefixes of the refs that never count
+    commits: tuple[bytes, ...] = ()  # count whether or not a ref reached them
+
+
+type Epoch = tuple[int, int, ReadablePast]  # after the incarnation and the prune epoch
 
 
 class RefValues(Struct):

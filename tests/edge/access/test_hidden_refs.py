@@ -1,4 +1,4 @@
-"""Hidden refs, deleted branches: neither a ref nor an object of theirs reaches a git client."""
+"""Neither a hidden ref nor an object that only it reaches gets to a git client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from pydantic import ValidationError
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
-from support.raw_http import FETCH_TYPE, packet, packets, request
+from support.raw_http import FETCH_TYPE, ZERO, commands, packet, packets, push, request
 
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.request.record import RefChange
@@ -35,14 +35,17 @@ def secret(server: EdgeUnderTest, work: WorkTree, path: str) -> tuple[str, str]:
     work.git("checkout", "--quiet", "-b", "secret")
     oid = work.commit("secret", {"secret.txt": "secret\n"})
     blob = work.git("rev-parse", "HEAD:secret.txt").stdout.strip()
-    work.git("push", "--quiet", server.url(path), "main", "secret")
-    hide(server, path, oid)
-    work.git("push", "--quiet", server.url(path), "--delete", "secret")
+    push_hidden(server, work, path, oid)
     return oid, blob
 
 
-def hide(server: EdgeUnderTest, path: str, oid: str) -> None:
-    """As the API would: a hidden ref that is set on the server."""
+def push_hidden(server: EdgeUnderTest, work: WorkTree, path: str, oid: str) -> None:
+    """Pushes main with all other objects, and sets a hidden ref to `oid` as the API would."""
+    name = git("pack-objects", "--all", "all", cwd=work.path, stdin=b"").stdout.strip()
+    main = work.git("rev-parse", "main").stdout.strip()
+    pack = (work.path / f"all-{name}.pack").read_bytes()
+    push(server, path, commands(f"{ZERO} {main} refs/heads/main") + pack)
+
     view = server.do(server.edge.replica.reads.open(path))
     command = server.edge.base.origins.new("admin").command()
     transaction = command.transaction
@@ -103,9 +106,7 @@ def test_a_hidden_commit_is_no_end_of_history_to_go_on_from(
     work.git("checkout", "--quiet", "-b", "secret")
     parent = work.commit("secret", {"secret.txt": "secret\n"})
     oid = work.commit("known by its id alone", {"other.txt": "other\n"})
-    work.git("push", "--quiet", server.url(path), "main", "secret")
-    hide(server, path, oid)
-    work.git("push", "--quiet", server.url(path), "--delete", "secret")
+    push_hidden(server, work, path, oid)
     main = server.do(server.edge.replica.reads.open(path)).refs[b"refs/heads/main"]
     lines = [b"no-progress", b"want " + main.hex().encode(), b"shallow " + oid.encode()]
     lines += [deepening.encode(), *([b"deepen-relative"] if relative else []), b"done"]

@@ -42,10 +42,8 @@ class Repository:
         for version in "02":
             git("init", "-q", str(folder := self.folder / unique("clone")))
             config = ["-c", f"protocol.version={version}"]
-            if token and options:  # a public repository does not ask for a credential for files
-                config += ["-c", f"http.extraHeader=Authorization: Bearer {token}"]
             done = git(*config, "fetch", *options, url, oid, cwd=folder, check=False)
-            refusal = "not our ref" if token or options else "could not read Username"
+            refusal = "not our ref" if token else "could not read Username"
             assert done.returncode == 0 or refusal in done.stderr, done.stderr
             outcomes.add(done.returncode == 0)
         return outcomes

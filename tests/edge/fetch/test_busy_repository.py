@@ -6,6 +6,8 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.access import add_user
+from support.edge import TOKEN
 from support.git import git
 from support.grpc_api import serving_api
 from support.raw_http import FETCH_TYPE, packet, request
@@ -59,6 +61,7 @@ class Busy:
         self.source = folder / "source"
         git("clone", "--quiet", "--bare", str(source), str(self.source))
         self.push("main", "side")
+        self.token = TOKEN
         self.builds = []
         self.may_build = asyncio.Event()
         self.may_build.set()
@@ -85,7 +88,9 @@ class Busy:
     def command(self, name, *lines, path=None):
         body = packet(f"command={name}\n".encode()) + b"0001"
         body += b"".join(packet(f"{line}\n".encode()) for line in lines) + b"0000"
-        return request(self.server, "POST", f"/{path or self.path}/git-upload-pack", body, V2)
+        url = f"/{path or self.path}/git-upload-pack"
+        headers = V2 | {"Authorization": f"Bearer {self.token}"}
+        return request(self.server, "POST", url, body, headers, authorized=False)
 
     def ask(self, revision, *lines, path=None):
         want = f"want {self.git('rev-parse', revision)}"
@@ -140,18 +145,21 @@ def test_pushes_to_other_branches_cause_no_new_build(busy, lines):
 
 
 @pytest.mark.parametrize("hidden", [False, True], ids=["deleted", "hidden"])
-def test_a_kept_answer_is_refused_when_no_visible_ref_reaches_it(busy, client, hidden):
+def test_a_kept_answer_is_refused_to_a_later_reader(api, busy, client, hidden):
     assert busy.fetch("side", "deepen 1")
     if hidden:
         side = busy.git("rev-parse", "side")
         client.refs.update(busy.path, [RefUpdate("refs/internal/side", side, None)])
     busy.push(":side")
+    assert busy.fetch("side", "deepen 1")
+    busy.token = add_user(api, "read", busy.path).token
     assert b"not our ref" in busy.ask("side", "deepen 1").body
 
 
-def test_a_visible_want_brings_no_deleted_one_along(busy):
+def test_a_visible_want_brings_no_deleted_one_along(api, busy):
     busy.derive()  # with a commit graph, a short walk from the tips checks the wants
     busy.push(":side")
+    busy.token = add_user(api, "read", busy.path).token
     deleted = busy.git("rev-parse", "side")
     assert b"not our ref" in busy.ask("main~1", f"want {deleted}").body
 

@@ -404,20 +404,6 @@ def test_a_push_makes_old_answers_useless(
     assert counted.count("build_pack") == 2
 
 
-def test_what_a_deleted_branch_had_is_not_served_from_the_cache(
-    server: EdgeUnderTest, work: WorkTree, path: str
-) -> None:
-    work.commit("first")
-    work.git("push", server.url(path), "main")
-    secret = work.commit("secret")
-    work.git("push", server.url(path), "HEAD:secret")
-    body = packet(f"want {secret}".encode()) + b"0000" + packet(b"done\n")
-    ask = ("POST", f"/{path}/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
-    assert b"PACK" in request(server, *ask).body
-    work.git("push", server.url(path), ":secret")
-    assert b"not our ref" in request(server, *ask).body
-
-
 def test_an_answer_whose_file_is_gone_is_made_again(
     server: EdgeUnderTest,
     work: WorkTree,

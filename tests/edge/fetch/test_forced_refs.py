@@ -1,4 +1,4 @@
-"""Clients that were told of a commit before somebody forced its branch elsewhere still get it."""
+"""Clients that were told of a commit before somebody forced or deleted its branch still get it."""
 
 import pytest
 from support.git import git
@@ -39,35 +39,26 @@ def test_a_job_gets_the_commit_that_it_was_queued_for(server, path, amended, tmp
     assert before not in held, "nobody is sent it who does not ask for it"
 
 
-def test_it_is_refused_once_a_prune_may_take_it(server, path, amended, tmp_path, monkeypatch):
-    monkeypatch.setitem(vars(server.edge.config.storage), "prune_grace_s", 0.0)
-    refused = fetch(server, path, tmp_path / "late", amended[0])
-    assert f"not our ref {amended[0]}" in refused.stderr
-
-
-def test_what_a_deleted_branch_named_is_refused(server, work, path, tmp_path):
+def test_a_shallow_job_deepens_a_deleted_branch(server, work, path, tmp_path):
     work.commit("first")
     work.git("push", "-q", server.url(path), "main")
-    secret = work.commit("secret")
-    work.git("push", "-q", server.url(path), "HEAD:secret")
-    work.git("push", "-q", server.url(path), ":secret")
-    refused = fetch(server, path, tmp_path / "late", secret)
-    assert f"not our ref {secret}" in refused.stderr
+    commits = [work.commit(name) for name in ("second", "third")]
+    work.git("push", "-q", server.url(path), "HEAD:topic")
+    work.git("push", "-q", server.url(path), ":topic")
+
+    for option in ("--depth=1", "--deepen=1", "--unshallow"):
+        done = fetch(server, path, tmp_path / "job", commits[-1], option)
+        assert done.returncode == 0, done.stderr
+    assert git("rev-list", "--count", commits[-1], cwd=tmp_path / "job").stdout == "3\n"
 
 
 @pytest.mark.parametrize(
-    ("kind", "refspec", "grace_s", "is_served"),
-    [
-        ("blob:none", "+HEAD~:topic", 600.0, True),
-        ("tree:0", "+HEAD~:topic", 600.0, True),
-        ("blob:none", "+HEAD~:topic", 0.0, False),
-        ("blob:none", ":topic", 600.0, False),
-    ],
+    ("kind", "refspec"),
+    [("blob:none", "+HEAD~:topic"), ("tree:0", "+HEAD~:topic"), ("blob:none", ":topic")],
 )
-def test_a_partial_clone_gets_the_files_of_a_tip_that_is_still_served(
-    server, work, path, tmp_path, monkeypatch, kind, refspec, grace_s, is_served
+def test_a_partial_clone_gets_the_files_of_a_former_tip(
+    server, work, path, tmp_path, kind, refspec
 ):
-    monkeypatch.setitem(vars(server.edge.config.storage), "prune_grace_s", grace_s)
     work.commit("first")
     work.commit("second", {"draft": "only in the second commit"})
     work.git("push", "-q", server.url(path), "HEAD~:refs/heads/main", "HEAD:refs/heads/topic")
@@ -75,5 +66,4 @@ def test_a_partial_clone_gets_the_files_of_a_tip_that_is_still_served(
     git("clone", "-q", "--no-checkout", f"--filter={kind}", server.url(path), str(clone))
     work.git("push", "-q", server.url(path), refspec)
     done = git("checkout", "topic", cwd=clone, check=False)
-    assert (clone / "draft").exists() == is_served, done.stderr
-    assert ("not our ref" in done.stderr) != is_served
+    assert (clone / "draft").exists(), done.stderr

@@ -101,7 +101,7 @@ def test_push_options_are_in_the_log_of_a_majority(
     eventually(lambda: holders() >= 2, what="the option is in two journals")
 
 
-def test_the_objects_of_a_deleted_branch_are_refused_on_every_node(
+def test_the_objects_of_a_deleted_branch_are_served_on_every_node(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
     work.commit("first")
@@ -109,20 +109,10 @@ def test_the_objects_of_a_deleted_branch_are_refused_on_every_node(
     secret = work.commit("secret", {"secret.txt": "secret\n"})
     blob = work.git("rev-parse", "HEAD:secret.txt").stdout.strip()
     work.git("push", "--quiet", cluster.url("n1", path), "main", "secret")
-    thief = tmp_path / "thief"
-    git("init", "--quiet", str(thief))
-    for oid in (secret, blob):
-        git("fetch", "--quiet", cluster.url("n2", path), oid, cwd=thief)
     work.git("push", "--quiet", cluster.url("n1", path), "--delete", "secret")
-    git("init", "--quiet", str(tmp_path / "late"))
     for node, version, oid in itertools.product(cluster.nodes, ("0", "2"), (secret, blob)):
-        refused = git(
-            "-c", f"protocol.version={version}", "fetch", cluster.url(node, path), oid,
-            cwd=tmp_path / "late", check=False,
-        )  # fmt: skip
-        assert refused.returncode != 0
-        # v0 clients see in the advertisement that nobody may ask for that.
-        assert f"not our ref {oid}" in refused.stderr or "allow" in refused.stderr
+        git("init", "--quiet", str(job := tmp_path / f"{node}-{version}-{oid}"))
+        git("-c", f"protocol.version={version}", "fetch", cluster.url(node, path), oid, cwd=job)
 
 
 def test_head_follows_the_first_push_and_shows_before_it(

@@ -6,7 +6,6 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from unittest import mock
 
 import pytest
 from support.state.state_log import (
@@ -25,7 +24,6 @@ from quorepo.cluster.state.lookups.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import RefRow
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.state.sums import checks
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, NotFound, Unavailable
@@ -458,18 +456,3 @@ def test_changes_since_returns_all_ref_changes_or_none(writer: Writer, reader: S
     assert reader.changes_since("unknown", (1, 1), generation, 3) is None
     writer.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     assert reader.changes_since(REPOSITORY, (1, 1), generation, 3) is None
-
-
-def test_former_tips_are_checked_without_the_import_before_them(writer, reader):
-    writer.apply(transaction(*(update(f"refs/pull/{n}/head", 1) for n in range(1000))))
-    for new in (2, 3):
-        writer.apply(transaction(update("refs/pull/1/head", new, any_old=True)))
-
-    with mock.patch.object(checks, "encode_row", wraps=checks.encode_row) as checked:
-        moves = reader.recent_moves_from(REPOSITORY, None, 10**9, 0)
-
-    assert moves == [(b"refs/pull/1/head", oid(2)), (b"refs/pull/1/head", oid(1))]
-    rows = [call.args[0] for call in checked.call_args_list]
-    assert len(rows) < 500
-    for old in (1, 2):
-        assert any({oid(old), oid(old + 1)}.issubset(row) for row in rows)
