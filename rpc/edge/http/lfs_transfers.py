@@ -123,12 +123,13 @@ class LfsTransfers:
             checked = _checked(batch)
             files = [file for file in checked if isinstance(file, LfsFile)]
             check_batch = self.files.to_upload if is_upload else self.files.to_download
-            view, verdicts = await check_batch(path, files)
+            with_source = self.tokens.opens_source(request.headers.get("Authorization", ""))
+            view, verdicts, needs_source = await check_batch(path, files, with_source=with_source)
             ticket = None
             # A token would hold the forge's credential, so git-lfs must send that again.
             if view is not None and True in verdicts and not identity.by_forge:
                 resource = Resource(path, view.repository_id)
-                ticket = await self._ticket(request, identity, resource, operation)
+                ticket = await self._ticket(request, identity, resource, operation, needs_source)
             # A credential that git-lfs has already may be bound to the URL that it asked for.
             if ticket is None or request.headers.get("Authorization", "").startswith(SCHEME):
                 path = normalize_address(request.match_info["path"])
@@ -145,7 +146,12 @@ class LfsTransfers:
         ]
 
     async def _ticket(
-        self, request: web.Request, identity: Identity, resource: Resource, operation: Operation
+        self,
+        request: web.Request,
+        identity: Identity,
+        resource: Resource,
+        operation: Operation,
+        with_source: bool,
     ) -> Ticket | None:
         """Returns the transfer token for a batch's links.
 
@@ -158,7 +164,9 @@ class LfsTransfers:
         if len(header) > SHORT_HEADER_CHARACTERS:  # each of thousands of links would repeat it
             return None
         try:
-            return await self.tokens.issue_headers(identity, resource, operation)
+            return await self.tokens.issue_headers(
+                identity, resource, operation, with_source=with_source
+            )
         except Unavailable:
             return None
 
@@ -197,7 +205,8 @@ class LfsTransfers:
         oid, given = checked_oid(request.match_info["oid"]), request.query.get("confirmed", "")
         header = request.headers.get("Authorization", "")
         is_confirmed = self.tokens.is_confirmed(header, path, oid, given)
-        return self.files.open(path, oid, is_confirmed=is_confirmed)
+        with_source = self.tokens.opens_source(header)
+        return self.files.open(path, oid, with_source=with_source, is_confirmed=is_confirmed)
 
     async def _send(
         self,

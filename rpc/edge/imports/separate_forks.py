@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.edge.access.restrictions import Transfer
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads.reads import Reads
@@ -26,7 +26,7 @@ from quorepo.rpc.edge.writes.new_repositories import Content, CreatedRepository,
 from quorepo.rpc.edge.writes.repository_expiries import RepositoryExpiries
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.disk.disk_space import DiskReserve
-from quorepo.storage.errors import QuorepoError, Rejected
+from quorepo.storage.errors import Rejected
 from quorepo.storage.git.builder.pack_reached import PackReached
 from quorepo.storage.history.lfs.lfs_jobs import FindPointers
 from quorepo.storage.limits import StorageLimits
@@ -34,14 +34,12 @@ from quorepo.storage.workers.shares import admitted
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _END = "end of a fork"
-_FILES_AT_ONCE = 1000  # in one log entry
 
 
 @dataclasses.dataclass(eq=False, repr=False)
 class SeparateForks:
     """Creates forks that share no pack with their source. Lives in the edge's event loop."""
 
-    core: Core
     disk: DiskReserve
     expiries: RepositoryExpiries
     lfs_files: LfsFiles
@@ -139,25 +137,9 @@ class _LfsAndExpiry:
         """Sets the fork's expiry and adds its LFS rows. It shares the files on each node."""
         parts = self.parts
         if self.expiry is not None:  # first, so that the expiry also removes what a kill leaves
-            step = self._now(self.origin.step(_END))
+            # Packing may take longer than the log remembers requests.
+            step = dataclasses.replace(self.origin.step(_END), first_seen_ms=parts.clock.now_ms())
             self.end_ms = (
                 await parts.expiries.set(step, view, self.expiry, PROPOSE_TIMEOUT_S)
             ).end_ms
-        for verdict in await parts.lfs_files.verdicts(self.path, view, self._files):
-            if isinstance(verdict, QuorepoError):
-                raise verdict
-        for start in range(0, len(self._files), _FILES_AT_ONCE):
-            files = self._files[start : start + _FILES_AT_ONCE]
-            # Every replica must have the files of an entry, and gets them from this node.
-            oids, loads = [file.oid for file in files], parts.reads.loads
-            loads.hold_lfs(view.group, self.source.repository_id, oids)
-            await loads.load_lfs(view.layout, self.source.repository_id, oids)
-            command = self._now(self.origin.another()).command()
-            command.add_lfs_files.repository_id = view.repository_id
-            for file in files:
-                command.add_lfs_files.files.add(oid=file.oid, size=file.size)
-            await parts.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
-
-    def _now(self, step: Origin) -> Origin:
-        """Renews an origin's time, as packing may take longer than the log remembers requests."""
-        return dataclasses.replace(step, first_seen_ms=self.parts.clock.now_ms())
+        await parts.lfs_files.share(self.source, self.path, view, self._files, self.origin)

@@ -58,6 +58,7 @@ class _Claims(msgspec.Struct, array_like=True, frozen=True):
     ends_s: int
     proof: Proof | None
     guest: Credential | None
+    with_source: bool = False  # the credential counts in a fork's source too
 
 
 @functools.lru_cache(maxsize=1000)  # all files of a batch have one token
@@ -75,7 +76,12 @@ class TransferTokens:
         self._logins = logins
 
     async def issue_headers(
-        self, identity: Identity, resource: Resource, operation: Operation
+        self,
+        identity: Identity,
+        resource: Resource,
+        operation: Operation,
+        *,
+        with_source: bool = False,
     ) -> Ticket:
         """Issues the authorization headers for an LFS transfer, to a caller who was already
         authorized. Raises Unavailable.
@@ -83,14 +89,15 @@ class TransferTokens:
         proof, guest = identity.proof, credential_of(identity)
         path, moment = split_address(resource.path)
         resource = Resource(path, resource.repository_id)
-        needs_right = operation == "upload" or (moment is not None and guest is not None)
+        is_beyond_public = moment is not None or with_source
+        needs_right = operation == "upload" or (is_beyond_public and guest is not None)
         if proof is None and not needs_right and is_public(self._directory, resource):
             return Ticket({}, _LIFE_S)
         if proof is None and guest is None:
             raise PermissionDenied(f"{identity.user!r} cannot transfer LFS files")
         secret = self._directory.session_key(await self._signing_key())
         ends_s = self._directory.now_ms() // 1000 + _LIFE_S
-        claims = _Claims(resource.path, resource.repository_id, operation, ends_s, proof, guest)
+        claims = _Claims(path, resource.repository_id, operation, ends_s, proof, guest, with_source)
         token = cipher(secret, _PURPOSE).encrypt(msgspec.msgpack.encode(claims)).decode()
         return Ticket({"Authorization": SCHEME + token}, _LIFE_S)
 
@@ -161,6 +168,16 @@ class TransferTokens:
         presented = claims.proof or claims.guest
         assert presented is not None
         return await self._logins.by_sealed(presented, path)
+
+    def opens_source(self, header: str) -> bool:
+        """Returns whether the credential in an `Authorization` header counts in a fork's source.
+
+        A link may be handed on, so its token does only if the link needs that.
+        """
+        if not header.startswith(SCHEME):
+            return True
+        claims = self._opened(header)
+        return claims is not None and claims.with_source
 
     def ticket_with_remaining_life(self, header: str) -> Ticket:
         """Returns the LFS transfer token in the `Authorization` header with its remaining lifetime,

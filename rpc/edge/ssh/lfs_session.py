@@ -166,7 +166,10 @@ class LfsCommand:
             open_it = files.writable if self.operation == "upload" else files.readable
             view = await open_it(path)
             resource = Resource(path, "" if view is None else view.repository_id)
-            ticket = await self.parts.tokens.issue_headers(self.identity, resource, self.operation)
+            is_fork = bool(view and view.row.forked_from)
+            ticket = await self.parts.tokens.issue_headers(
+                self.identity, resource, self.operation, with_source=is_fork
+            )
         href = lfs_url(self.parts.advertise.base_url, path)
         response = {"href": href, "header": ticket.header, "expires_in": _LOGIN_REUSE_S}
         return json.dumps(response).encode() + b"\n"
@@ -233,10 +236,10 @@ class _Transfer:
         async with self._command.audited_read("lfs_batch") as path:
             if self._command.operation == "download":
                 # git-lfs would pass over a `noop` in silence, so `get-object` names missing files.
-                await self._files.to_download(path, files)
+                await self._files.to_download(path, files, with_source=True)
                 actions = ["download"] * len(files)
             else:
-                _view, verdicts = await self._files.to_upload(path, files)
+                verdicts = (await self._files.to_upload(path, files, with_source=True)).verdicts
                 for verdict in verdicts:  # this protocol has no error for a single file
                     if isinstance(verdict, QuorepoError):
                         raise verdict
@@ -248,7 +251,7 @@ class _Transfer:
         oid = checked_oid(request.subject)
         async with (
             self._command.request_context("lfs_download") as path,
-            self._files.open(path, oid) as file,
+            self._files.open(path, oid, with_source=True) as file,
         ):
             self._is_sending = True
             await self._reply.write(text(["status 200", f"size={file.size}"]) + DELIM)
@@ -269,7 +272,8 @@ class _Transfer:
     async def _verify(self, request: Request) -> bytes:
         file = _file(request.subject, request.arguments.get("size", ""))
         async with self._command.audited_read("lfs_batch"):
-            _view, [verdict] = await self._files.to_download(self._path, [file])
+            checked = await self._files.to_download(self._path, [file], with_source=False)
+            [verdict] = checked.verdicts
             if isinstance(verdict, QuorepoError):
                 raise verdict
         return answer(200)

@@ -274,6 +274,7 @@ def wire_edge(base: BaseParts, front_count: int) -> Edge:
     writes = wire_writes(config, base, replica, pools, access, policy, checks)
     lfs_writes = lfs_write_parts(config, base, replica, pools, checks, writes)
     lfs = wire_lfs(config, base, replica, access, content, pools.transfer_slots, lfs_writes)
+    checks.lfs_checker.source_files = lfs.files
     creation = wire_creation(config, base, replica, pools, access, checks, writes, lfs)
 
     importing = wire_importing(config, base, replica, pools, access, writes, lfs, creation)

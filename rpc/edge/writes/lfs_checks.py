@@ -1,6 +1,6 @@
 """Checks the new commits of a change against the repository's LFS locks and files.
 
-Commits that any ref has already are accepted, as in git-lfs's own check. A forced update needs no
+Commits and pointers that any ref already reaches are accepted. A forced update needs no
 new commit to undo a file, so it is also checked for what it discards.
 """
 
@@ -9,11 +9,12 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Protocol
 from urllib.parse import urlsplit
 
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups.undo import tips_since_prune
-from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among, lfs_totals
+from quorepo.cluster.state.machine.lookups.lfs import LfsRow, lfs_files_among, lfs_totals
 from quorepo.cluster.state.machine.lookups.locks import locks_from, uses_lfs
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.listener_config import AdvertiseSection
@@ -33,7 +34,9 @@ from quorepo.storage.history.lfs.lfs_jobs import (
     FindChanges,
     FindDiscarded,
     FindPointers,
+    FindUnreached,
     FindUses,
+    FoundPointer,
     Paths,
 )
 from quorepo.storage.history.rules.rule_jobs import NewPack
@@ -85,6 +88,20 @@ _DISCARDED = (
 )
 
 
+class SourceFiles(Protocol):
+    """The interface through which the check reaches a fork's source, with the caller's rights."""
+
+    async def source_of(self, view: RepositoryView) -> RepositoryView | None:
+        """Returns a fork's source without its hidden refs; None unless the caller may read it."""
+
+    async def take_over(
+        self, view: RepositoryView, files: Sequence[tuple[bytes, int]]
+    ) -> set[tuple[bytes, int]]:
+        """Adds to a fork those files, by id and size, that the caller could download from its
+        source, and returns them.
+        """
+
+
 @dataclasses.dataclass(eq=False, repr=False)
 class LfsChecker:
     """Refuses commits that change a file that another user locked, or point to a missing LFS file.
@@ -99,6 +116,8 @@ class LfsChecker:
     metrics: EdgeMetrics
     advertise: AdvertiseSection
     limits: StorageLimits
+    # Set by the wiring, because uploads need the write path, which needs this object.
+    source_files: SourceFiles = dataclasses.field(init=False)
 
     async def concerns(self, reservation: Reservation) -> bool:
         """Returns whether a push needs LFS checks: the repository has locks, or ever had files."""
@@ -266,29 +285,37 @@ class LfsChecker:
         """Returns each tip's reason, and warns if `.lfsconfig` excuses a missing file."""
         view, stored = verified.target.view, verified.target.describe(self.states)
         found = await self._run(stored, FindPointers(packs, tips, accepted, commits_max))
-        pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
         if not found:
             return [""] * len(tips)
 
         sizes: dict[bytes, int] = {}
         withheld: set[bytes] = set()
         if view is not None:
-            oids = [one.oid for one in found]
-            files = await self.states.in_group(
-                view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
-            )
+            files = await self._files(view, found)
             if self._withholds(ctx, view):
                 withheld = await self.fork_walks.withheld_files(view, files)
             sizes = {oid: file.size for oid, file in files.items() if oid not in withheld}
-        absent = [
-            p for p in pointers if p.oid not in sizes and p.oid not in verified.lost_lfs_files
-        ]
-        wrong = [p for p in pointers if sizes.get(p.oid, p.size) != p.size]
+
+        # An empty file is never uploaded.
+        faulty = [p for p in found if p.size and sizes.get(p.oid) != p.size and not allows_missing]
+        if view is not None:
+            faulty = await self._unreached(view, packs, faulty)
+        wrong = [p for p in faulty if p.oid in sizes]
+        absent = [p for p in faulty if p.oid not in sizes and p.oid not in verified.lost_lfs_files]
+
+        if view is not None and absent:
+            # Only a pusher could have uploaded the file itself. A call may carry a third party's
+            # bytes, and a guessed pointer among them must not fetch a file for that party.
+            if ctx.action == "push":
+                taken = await self.source_files.take_over(view, _pointers(absent))
+                absent = [p for p in absent if (p.oid, p.size) not in taken]
+                withheld -= {oid for oid, _size in taken}
+            absent = await self._not_lost_by_source(view, absent)
 
         reasons = [""] * len(tips)
         for some, words in ((wrong, _WRONG_SIZE), (absent, absent_words)):
-            if some and not allows_missing:
-                job = FindUses(packs, tips, accepted, some, await self.own_urls())
+            if some:
+                job = FindUses(packs, tips, accepted, _pointers(some), await self.own_urls())
                 by_tip = await self._run(stored, job)
                 for position, uses in enumerate(by_tip):
                     if uses.is_elsewhere:
@@ -301,6 +328,37 @@ class LfsChecker:
             reason = _WITHHELD.format(_listed(Paths(len(paths), paths[:1])))
             return [why or reason for why in reasons]
         return reasons
+
+    async def _files(
+        self, view: RepositoryView, pointers: Sequence[FoundPointer]
+    ) -> dict[bytes, LfsRow]:
+        """Returns, by id, those files of the pointers that the repository has."""
+        oids = [one.oid for one in pointers]
+        return await self.states.in_group(
+            view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
+        )
+
+    async def _unreached(
+        self, view: RepositoryView, packs: list[NewPack], pointers: list[FoundPointer]
+    ) -> list[FoundPointer]:
+        """Returns the pointers that no ref of the repository reaches."""
+        if not pointers:
+            return []
+        tips = await self.states.in_thread(lambda: list(dict.fromkeys(view.refs.values())))
+        return await self._run(view.describe(), FindUnreached(packs, tips, pointers))
+
+    async def _not_lost_by_source(
+        self, view: RepositoryView, pointers: list[FoundPointer]
+    ) -> list[FoundPointer]:
+        """Returns the pointers, except those that a fork's source has accepted without a file."""
+        source = await self.source_files.source_of(view) if pointers else None
+        if source is None:
+            return pointers
+
+        files = await self._files(source, pointers)
+        kept = [one for one in pointers if one.oid in files]
+        lacked = [one for one in pointers if one.oid not in files]
+        return kept + await self._unreached(source, [], lacked)
 
     def _withholds(self, ctx: RequestContext, view: RepositoryView | None) -> bool:
         """Whether the repository is a fork, and the caller may not read all its source's files."""
@@ -320,6 +378,10 @@ class LfsChecker:
 
     async def _run[T](self, stored: PackSetDescription, job: Job[T]) -> T:
         return await self.workers.run(job, stored, self.limits.worker_timeout_s)
+
+
+def _pointers(found: Sequence[FoundPointer]) -> list[Pointer]:
+    return [Pointer(one.oid, one.size) for one in found]
 
 
 def _with_owners(words: str, paths: Paths, owners: dict[bytes, str]) -> str:

@@ -98,11 +98,7 @@ class LfsUploads:
             content = await _read_whole(file, chunks)
         else:
             await self._stream(group, file, chunks)
-        # An upload may take longer than the log remembers requests.
-        now = dataclasses.replace(origin.another(), first_seen_ms=self._clock.now_ms())
-        command = now.command()
-        command.add_lfs_files.repository_id = repository_id
-        command.add_lfs_files.files.append(file)
+        command = self._command(repository_id, [file], origin)
         if (change := current_change()) is not None:
             change.is_proposed = True
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -112,6 +108,26 @@ class LfsUploads:
         if self._rounds is None or self._rounds.done():
             self._rounds = self._tasks.spawn(self._run_rounds(), "add LFS files")
         await done
+
+    async def add_stored(
+        self, group: int, repository_id: str, files: Iterable[tuple[bytes, int]], origin: Origin
+    ) -> None:
+        """Adds files that this node already stores to a repository, by id and size. Raises as
+        `add`.
+        """
+        named = [log_pb2.LfsFile(oid=oid, size=size) for oid, size in files]
+        command = self._command(repository_id, named, origin)
+        await self._core.propose(group, command, PROPOSE_TIMEOUT_S)
+
+    def _command(
+        self, repository_id: str, files: Iterable[log_pb2.LfsFile], origin: Origin
+    ) -> log_pb2.Command:
+        # Getting the files may take longer than the log remembers requests.
+        now = dataclasses.replace(origin.another(), first_seen_ms=self._clock.now_ms())
+        command = now.command()
+        command.add_lfs_files.repository_id = repository_id
+        command.add_lfs_files.files.extend(files)
+        return command
 
     # ---- shared work
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from quorepo.storage.git.builder.reachability import VisibleObjects
 from quorepo.storage.git.objects.tree_entries import TreeEntries
 from quorepo.storage.git.objects.tree_modes import FOLDER, REGULAR
 from quorepo.storage.git.tables.commit_graph import Commit
@@ -25,6 +26,7 @@ from quorepo.storage.history.rules.rule_jobs import (
     changed_blobs,
     new_commits,
     open_with_new,
+    with_new,
 )
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
@@ -53,6 +55,7 @@ class FoundPointer(Struct):
     oid: bytes  # raw SHA-256 of the file
     size: int
     path: bytes  # its last 200 bytes
+    blob: bytes  # the pointer's own id
 
 
 class FindPointers(Job[list[FoundPointer]]):
@@ -100,8 +103,25 @@ def _new_pointers(
     seen: set[bytes] = set()
     for tree, bases in compared:
         paths |= {oid: path for path, oid in changed_blobs(trees, tree, bases, seen)}
-    found = {_pointer(reader.objects, oid): path for oid, path in paths.items()}
-    return [FoundPointer(*pointer, path) for pointer, path in found.items() if pointer]
+    found = {_pointer(reader.objects, oid): oid for oid in paths}
+    return [FoundPointer(*pointer, paths[oid], oid) for pointer, oid in found.items() if pointer]
+
+
+class FindUnreached(Job[list[FoundPointer]]):
+    """The job that returns those of `pointers` whose blobs are not in the history of `tips`."""
+
+    name = "lfs"
+    has_long_result = True
+    packs: Sequence[NewPack]  # a landing's tip may be in these
+    tips: Sequence[bytes]
+    pointers: Sequence[FoundPointer]
+
+    def run(self, context: JobContext) -> list[FoundPointer]:
+        """Returns the pointers that no tip reaches. One that is not stored yet costs no walk."""
+        stored = context.repository.open()
+        reader = CommitReader(with_new(context.repository, stored, self.packs))
+        reached = VisibleObjects(reader, self.tips)
+        return [one for one in self.pointers if one.blob not in stored or one.blob not in reached]
 
 
 class Paths(Struct):
@@ -122,7 +142,6 @@ class Uses(Paths):
 class FindUses(Job[list[Uses]]):
     """The job that finds, for each tip, the paths where its new commits add any of `pointers`.
 
-    It ignores an LFS pointer that is only moved or copied, because git-lfs uploads no file for it.
     A tip is elsewhere if its `.lfsconfig` names a server outside `own_urls`.
     """
 
@@ -140,16 +159,10 @@ class FindUses(Job[list[Uses]]):
         reader = open_with_new(context.repository, self.packs)
         commits = new_commits(reader, self.tips, self.accepted)
         trees, wanted = TreeEntries(reader.objects), set(self.pointers)
-        seen: set[bytes] = set()
-        old = {
-            blob
-            for oid in commits.boundary
-            for _, blob in changed_blobs(trees, reader.get(oid).tree, [], seen)
-        }
 
         @functools.cache
         def is_wanted(blob: bytes) -> bool:
-            return blob not in old and _pointer(reader.objects, blob) in wanted
+            return _pointer(reader.objects, blob) in wanted
 
         def uses(commit: Commit) -> Iterator[bytes]:
             bases = [reader.get(parent).tree for parent in commit.parents]

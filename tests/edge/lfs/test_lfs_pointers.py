@@ -214,6 +214,34 @@ def test_only_new_pointers_need_their_files(repository, work):
     assert "do not match the sizes of their files: 'c.bin'" in repository.push("main")
 
 
+@pytest.mark.parametrize("way", ["push", "landing", "squash", "rebase", "pick", "revert"])
+def test_a_pointer_that_a_ref_reaches_needs_no_file_in_a_new_commit(
+    client, path, repository, work, way
+):
+    repository.add("main", b"here")
+    work.git("switch", "--quiet", "-c", "topic")
+    lost = work.commit("lost", {"lost.bin": pointer(b"lost") + b"\n"})
+    work.git("switch", "--quiet", "main")
+    work.commit("later", {"README": "text"})
+    assert repository.push(WITHOUT_FILES, "main", "topic") == ""
+
+    do, by = client.operations, {"committer": ADA}
+    if way in ("push", "landing"):
+        work.git("cherry-pick", "topic")
+        assert repository.push("main" if way == "push" else "main:refs/land/main") == ""
+        work.commit("forgotten", {"copy.bin": pointer(b"lost") + b"\n", "a.bin": pointer(b"a")})
+        assert "LFS files are missing here: 'a.bin';" in repository.push("main:other")
+    elif way == "squash":
+        do.merge(path, "main", "topic", mode="squash", author=ADA)
+    elif way == "rebase":
+        do.rebase(path, "topic", "main", **by)
+    elif way == "pick":
+        do.cherry_pick(path, "main", lost, **by)
+    else:
+        do.revert(path, "topic", lost, author=ADA)
+        do.revert(path, "topic", "topic", author=ADA)
+
+
 def test_a_config_that_names_another_node_does_not_end_the_check(repository, work, monkeypatch):
     node = SimpleNamespace(http_url="http://n2:7420")
     monkeypatch.setattr(repository.server.edge.replica.states.reader(0), "nodes", lambda: [node])

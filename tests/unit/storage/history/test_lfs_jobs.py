@@ -41,7 +41,7 @@ def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
     assert [(one.count, one.first) for one in found] == [
         (12, [name.encode() for name in many][:10]),
         (1, [b"a/twin.bin"]),
-        (0, []),
+        (1, [b"moved.bin"]),
     ]
 
 
