@@ -6,13 +6,12 @@ path that a creation or an undeletion reserves.
 
 from __future__ import annotations
 
-import json
 from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.lookups.by_key import applied_index_in
 from quorepo.cluster.state.machine.schema.recovery import group_cut
-from quorepo.cluster.state.machine.schema.row_checks import check_each, check_span
+from quorepo.cluster.state.machine.schema.row_checks import check_span
 
 _ROWS_MAX = 5000
 
@@ -23,43 +22,6 @@ class AccessChange(NamedTuple):
     action: str  # for a policy: "KIND set" or "KIND remove"
     subject: str  # a user, a group, an issuer, or a policy's name
     scope: str
-
-
-class PastChange(NamedTuple):
-    """A recorded change of a user, a grant, a policy or a repository's path: a row of
-    `access_history`.
-    """
-
-    log_index: int
-    time_ms: int
-    action: str
-    subject: str
-    scope: str
-    detail: str
-
-
-def changes_of(
-    directory: Connection, subjects: tuple[str, ...], scopes: tuple[str, ...]
-) -> list[PastChange]:
-    """Returns the changes of these subjects' grants, groups and accounts on exactly these scopes,
-    in log order. A repository's moves have the empty subject, and an account the empty scope."""
-    rows = directory.execute(
-        "SELECT log_index, time_ms, action, subject, scope, detail FROM access_history"
-        " WHERE subject IN (SELECT value FROM json_each(?))"
-        " AND scope IN (SELECT value FROM json_each(?))"
-        " AND action IN ('grant', 'revoke', 'revoke below', 'group add', 'group remove',"
-        " 'user add', 'user remove', 'user enable', 'user disable', 'rename', 'release')",
-        (json.dumps(subjects), json.dumps(scopes)),
-    ).fetchall()
-    check_each(directory, "access_history", (row[0] for row in rows))
-    return sorted(map(PastChange._make, rows))
-
-
-def trimmed_until_ms(directory: Connection) -> list[int]:
-    """Returns a one-element list with the log time up to which the history of access changes was
-    trimmed; 0 if it is complete.
-    """
-    return [group_cut(directory)[1]]
 
 
 def changes_after(directory: Connection, index: int) -> tuple[int, list[AccessChange] | None]:

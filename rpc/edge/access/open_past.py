@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from quorepo.cluster.state.lookups.access_events import MOVES, last_move_ms
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.policy_kinds import PAST
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
-from quorepo.rpc.edge.access.access_times import granted_since_ms, moves_of
+from quorepo.rpc.edge.access.access_times import granted_since_ms
 from quorepo.rpc.edge.access.grants import granted_role, grants_on, is_public, may
 from quorepo.rpc.edge.access.path_limits import bans_on
 from quorepo.rpc.edge.reads.directory import Directory
@@ -73,7 +74,7 @@ def _own_access_times(
     # Whoever holds a signed token has had access at least since it was issued.
     holder_ms = grace_ms
     if 0 < identity.issued_ms < grace_ms:
-        moved_ms = [move.time_ms for move in moves_of(directory, resource)]
+        moved_ms = directory.rows(last_move_ms, resource.repository_id, MOVES)
         holder_ms = min(grace_ms, max([identity.issued_ms, *moved_ms]))
     times = [holder_ms] if identity.role != "none" else []
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import Any
 
+from cachetools import LRUCache
+
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.levels import FINISH_UPGRADE
 from quorepo.cluster.state.lookups.access_changes import AccessChange, changes_after
@@ -49,6 +51,7 @@ _RETRY_INTERVAL_S = 0.2
 _BUSY_TIMEOUT_S = 0.2  # readers wait only while SQLite recovers its log after a crash
 _REMEMBERED_BYTES_MAX = 64 * 1024 * 1024
 _ANSWER_BYTES = 400  # about, without the arguments
+_CHECKPOINTS_MAX = 10_000
 
 
 class Directory:
@@ -80,6 +83,8 @@ class Directory:
         self._version: StateVersion | None = None
         self._remembered: dict[Hashable, Any] = {}
         self._remembered_bytes = 0
+        # Results of long searches of the history, with their log indexes. They outlast its changes.
+        self.checkpoints: LRUCache[Hashable, tuple[int, int]] = LRUCache(_CHECKPOINTS_MAX)
         self._was_in_use = False
         self._rounds: Rounds[None, None] = Rounds(self._ask_core, overlap_after_s=OVERLAP_AFTER_S)
         self._noted = TimestampFile(node.data_dir / "directory-seen")
@@ -119,6 +124,11 @@ class Directory:
     ) -> list[T]:
         """Runs a lookup of a few rows by key, and caches the result until the directory changes."""
         return self.remembered(self._rows, lookup, arguments)
+
+    def read_together[T](self, lookup: Callable[[Connection], list[T]]) -> list[T]:
+        """Runs short lookups in one transaction, without caching them."""
+        rows = None if self._version is None else self._nonblocking.read_together(lookup)
+        return self._reader.read(lookup) if rows is None else rows
 
     async def many_rows[*Arguments, T](
         self, lookup: Callable[[Connection, *Arguments], list[T]], *arguments: *Arguments

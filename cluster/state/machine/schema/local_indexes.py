@@ -30,6 +30,9 @@ TROUBLED_MIRRORS = f"""WHERE +kind = '{MIRROR_STATE}' AND instr(record, '"is_fai
     + (instr(record, '"warning":') != instr(record, '"warning":""'))"""
 # The states that do not begin with `WebhookState.is_routine`.
 NOTABLE_WEBHOOKS = f"WHERE +kind = '{WEBHOOK_STATE}' AND substr(record, 1, 2) != x'3801'"
+# A row of the access history's action, followed by its role or group if it has one.
+ACCESS_EVENT = """CASE WHEN action IN ('grant', 'user add', 'group add', 'group remove')
+    THEN action || ' ' || detail ELSE action END"""
 # The definitions, by name. A changed index needs a new name.
 _INDEXES = {
     "evicted": f"repositories (purge_ms) WHERE {IS_EVICTED}",
@@ -49,6 +52,7 @@ _INDEXES = {
     "lock_owners": "lfs_locks (owner)",
     "access_paths": "access_history (path)",
     "access_subjects": "access_history (subject, scope)",
+    "access_events": f"access_history (subject, {ACCESS_EVENT}, scope)",
     "former_paths": "access_history (detail) WHERE action IN ('rename', 'release')",
     "token_changes": f"access_history (detail) {TOKEN_CHANGES}",
     "notable_webhooks": f"policies (scope) {NOTABLE_WEBHOOKS}",
