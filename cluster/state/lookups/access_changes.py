@@ -1,7 +1,7 @@
 """Queries which grants, users and policies changed after a log index of the directory. Only reads.
 
-The source is `access_history`. It has no row for the progress of a webhook or a mirror, nor for the
-path that a creation or an undeletion reserves.
+The source is `access_history`. It has no row for the progress of a webhook or a mirror, for a
+sign-out, or for the path that a creation or an undeletion reserves.
 """
 
 from __future__ import annotations

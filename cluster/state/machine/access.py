@@ -21,7 +21,12 @@ from quorepo.cluster.state.machine.level import level_reached
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.lookups.credentials import login_period
 from quorepo.cluster.state.machine.lookups.folder_moves import why_precondition_fails
-from quorepo.cluster.state.machine.schema.access import ID_BYTES, RENEWAL_LEVEL, SIGN_OUT_LEVEL
+from quorepo.cluster.state.machine.schema.access import (
+    ID_BYTES,
+    RENEWAL_LEVEL,
+    SIGN_OUT_LEVEL,
+    UNRECORDED_LEVEL,
+)
 from quorepo.cluster.state.machine.schema.formats import ACCESS_FORMAT, has_format
 from quorepo.cluster.state.machine.schema.migrations import migrate
 from quorepo.cluster.state.machine.schema.policy_kinds import (
@@ -287,9 +292,18 @@ def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
         return _missing(f"{subject!a} has no grant on exactly {path!a}")
     if not subject.startswith("@") and not _has_user(context, subject):
         return _no_user(subject)
+    if level_reached(context) >= UNRECORDED_LEVEL and _is_stored(context, command):
+        return _unrecorded(context)
     _write(context, "INSERT OR REPLACE INTO grants VALUES (?, ?, ?)", subject, scope, command.role)
     _mark_creator(context, command)
     return _done(context, "grant", subject, scope, command.role)
+
+
+def _is_stored(context: Context, grant: access_pb2.SetGrant) -> bool:
+    """Whether a grant exists with this role, and is a creator's just if the command says so."""
+    stored = access.grants_on(context.connection, (grant.subject,), (grant.scope,))
+    is_creator = _record(context, CREATOR, grant.scope, "") == grant.subject.encode()
+    return [row.role for row in stored] == [grant.role] and is_creator == grant.of_creator
 
 
 def _mark_creator(context: Context, command: access_pb2.SetGrant) -> None:
@@ -423,6 +437,8 @@ def _store_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
         record_rule_version(context, command.record)
     if command.kind == SIGN_OUT and level_reached(context) >= SIGN_OUT_LEVEL:
         _drop_expired_sign_outs(context)
+        if level_reached(context) >= UNRECORDED_LEVEL:  # any user could fill the history
+            return _unrecorded(context)
     return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
 
 
@@ -608,6 +624,11 @@ def _result(context: Context, added: access_pb2.AddCredential | None = None) -> 
     result = access_pb2.AccessResult(log_index=context.log_index)
     if added is not None:
         result.digest, result.expires_ms = added.digest, added.expires_ms
+    return Applied(log_pb2.Result(access=result))
+
+
+def _unrecorded(context: Context) -> Applied:
+    result = access_pb2.AccessResult(log_index=context.log_index, is_unrecorded=True)
     return Applied(log_pb2.Result(access=result))
 
 

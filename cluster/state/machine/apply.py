@@ -330,7 +330,8 @@ def _apply_once(
         applied = _dispatch(context, kind, command)
         batch.defer(on=True)
     assert applied.result is not None
-    if command.token_id and not applied.result.HasField("rejection"):
+    is_recorded = not (applied.result.HasField("rejection") or applied.result.access.is_unrecorded)
+    if command.token_id and is_recorded:
         record_token(context, command.token_id)
     if applied.result.rejection.reason not in _NOT_KEPT:
         if command.request_digest:

@@ -637,6 +637,7 @@ class AccessResult(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
+    IS_UNRECORDED_FIELD_NUMBER: _builtins.int
     log_index: _builtins.int
     digest: _builtins.bytes
     """of the credential that was added"""
@@ -644,6 +645,8 @@ class AccessResult(_message.Message):
     """of that credential"""
     revoked: _builtins.int
     """the number of grants that RevokeBelow removed"""
+    is_unrecorded: _builtins.bool
+    """the history has no row for it, so the proposer's node audits it"""
     def __init__(
         self,
         *,
@@ -651,10 +654,11 @@ class AccessResult(_message.Message):
         digest: _builtins.bytes = ...,
         expires_ms: _builtins.int = ...,
         revoked: _builtins.int = ...,
+        is_unrecorded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_ms", b"expires_ms", "log_index", b"log_index", "revoked", b"revoked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_ms", b"expires_ms", "is_unrecorded", b"is_unrecorded", "log_index", b"log_index", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,12 +9,16 @@ import contextlib
 import dataclasses
 from typing import Any
 
+from msgspec.structs import replace
+
 from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.access_pb2 import ChangeAccess
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
 from quorepo.rpc.edge.audit.trail import AuditTrail
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.damage import after_proposal
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.phases import RequestSummary
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.request_context import RequestContext
@@ -239,6 +243,26 @@ class Auditor:
     ) -> AuditedRequest:
         """Creates the audited context in which one request is served."""
         return AuditedRequest(self, identity, action, via, client, change)
+
+    def unrecorded(self, change: ChangeAccess, origin: Origin) -> None:
+        """Counts a sign-out, or a grant that changed nothing. The history has no row for them."""
+        entry = Entry(user=origin.actor, action="sign-out")
+        if change.HasField("set_grant"):
+            grant = change.set_grant
+            key = "" if grant.scope.endswith("/") else grant.scope
+            entry = replace(
+                entry,
+                action="grant",
+                path=min(self.directory.paths_of(key), default="") if key else grant.scope,
+                repository_id=key,
+                subject=grant.subject,
+                detail=f"{grant.role} (unchanged)",
+            )
+        if isinstance(ctx := origin.ctx, AuditedRequest):
+            identity = ctx.identity
+            caller = {"user_label": identity.label, "token_id": identity.token_id}
+            entry = replace(entry, via=ctx.via, client=ctx.client, **caller)
+        self.trail.reads.count(entry, origin.actor)
 
     def login_refused(
         self, via: str, client: str, path: str, why: str, user: str, token_id: str

@@ -55,12 +55,6 @@ def wire_access(
     visible_repositories = VisibleRepositories(replica.directory, guard, replica.reads)
     visible_refs = VisibleRefs(guard, config.git)
 
-    access_changes = AccessChanges(
-        base.core, replica.directory, guard, logins, replica.reads, base.clock, config.node
-    )
-    lfs_tokens = TransferTokens(access_changes, replica.directory, logins)
-    cookies = Cookies(access_changes, replica.directory, logins, base.users_file, base.origins)
-
     trail = AuditTrail(
         config.node.data_dir / "audit", config.audit.bytes_max, replica.disk, base.clock.now_ms
     )
@@ -69,6 +63,19 @@ def wire_access(
     auditor = Auditor(replica.directory, guard, timings, trail)
     if refused_logins is None:
         refused_logins = RefusedLogins(on_each=auditor.login_refused)
+
+    access_changes = AccessChanges(
+        base.core,
+        replica.directory,
+        guard,
+        logins,
+        replica.reads,
+        base.clock,
+        config.node,
+        auditor.unrecorded,
+    )
+    lfs_tokens = TransferTokens(access_changes, replica.directory, logins)
+    cookies = Cookies(access_changes, replica.directory, logins, base.users_file, base.origins)
     return AccessParts(
         logins=logins,
         guard=guard,

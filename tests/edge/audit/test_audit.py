@@ -1,5 +1,6 @@
 """The audit shows an admin the changes, refusals and reads of a path, and nothing else."""
 
+import collections
 import dataclasses
 import json
 import logging
@@ -14,6 +15,7 @@ from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
 from support.grpc_api import push_history, serving_api
+from support.pages import Browser
 from support.ssh import running_ssh, with_key
 from support.waiting import eventually
 
@@ -330,3 +332,28 @@ def test_no_id_helps_to_guess_a_token(api, team):
     with pytest.raises(errors.InvalidArgument) as raised:
         audit(api, "/", token_id=owner.token)
     assert owner.token not in str(raised.value)
+
+
+def test_equal_grants_and_sign_outs_are_shown_without_a_row_of_the_history(api, team):
+    path = f"{team}/app"
+    create(api, path)
+    boss = add_user(api, "admin", f"{team}/")
+    for scope in (path, f"{team}/") * 3:
+        grant(api, "@devs", "read", scope, boss.token)
+    Browser(api.under_test.address).sign_in(boss.token).post("/-/sign-out")
+
+    shown = collections.Counter()
+    for record in audit(api, "/", user=boss.user):
+        if record.action in ("grant", "sign-out", "sign-out set"):
+            shown[record.kind, record.action, record.path, record.detail] += record.count
+            assert record.action != "grant" or (record.subject, record.token_id) == (
+                "@devs",
+                boss.id,
+            )
+    assert shown == {
+        ("change", "grant", path, "read"): 1,
+        ("change", "grant", f"{team}/", "read"): 1,
+        ("read", "grant", path, "read (unchanged)"): 2,
+        ("read", "grant", f"{team}/", "read (unchanged)"): 2,
+        ("read", "sign-out", "", ""): 1,
+    }
