@@ -56,7 +56,8 @@ class HeldWrites:
 
     def _reuse_the_id(self, admin: quorepo.Client) -> None:
         token = admin.users.add("carol").token
-        admin.access.grant("carol", "write", "team/")
+        for _ in range(2):  # both releases must record the equal grant
+            admin.access.grant("carol", "write", "team/")
         with (
             quorepo.Client(self._demo.nodes["n1"].grpc, token=token) as carol,
             pytest.raises(errors.ApiError, match="another caller"),
