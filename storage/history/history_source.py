@@ -18,6 +18,7 @@ from quorepo.storage.git.objects.tree_modes import FOLDER, MODE_OF, ModeAndId
 from quorepo.storage.git.objects.wide_trees import FindEntries, may_have
 from quorepo.storage.git.tables.commit_graph import Commit, has_commit_graphs, read_commit
 from quorepo.storage.git.tables.commit_reader import CommitCache, CommitReader
+from quorepo.storage.git.tables.fork_reach import UNREADABLE_STEP
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs import read_budget
 from quorepo.storage.packs.pack_set import PackSet
@@ -197,27 +198,19 @@ class History:
         return self.reader.get(oid)
 
     def reaches(self, descendant: bytes, ancestor: bytes) -> bool:
-        """Returns whether `ancestor` is reachable from `descendant`, or equal to it. Raises
-        NotFound, CorruptPack.
-        """
-        return self.any_reaches(descendant, lambda: [descendant], ancestor)
-
-    def any_reaches(self, key: bytes, tips: Callable[[], list[bytes]], ancestor: bytes) -> bool:
-        """Returns whether any of `tips` reaches `ancestor`.
-
-        The next query with this `key` resumes the walk, so the key must stand for exactly these
-        `tips`.
+        """Returns whether `ancestor` is reachable from `descendant`, or equal to it. The next query
+        about `descendant` resumes the walk. Raises NotFound, CorruptPack.
         """
         get, known = self.reader.get, self._caches.ancestors
-        ancestors = known.get(key) or Ancestors(tips(), get)
-        known[key] = ancestors
+        ancestors = known.get(descendant) or Ancestors([descendant], get)
+        known[descendant] = ancestors
         try:
             found = ancestors.find(ancestor, get, self.spend)
         finally:
             if sum(map(len, list(known.values()))) > _ANCESTORS_CACHED_MAX:
                 known.clear()
         if found is None:
-            found = Ancestors(tips(), get).find(ancestor, get, self.spend)
+            found = Ancestors([descendant], get).find(ancestor, get, self.spend)
         return bool(found)
 
     def parents_of(self, oid: bytes) -> tuple[bytes, ...]:
@@ -464,7 +457,12 @@ class History:
         have reached it.
         """
         if not self.readable_ids([oid]):
-            raise NotFound(f"object {oid.hex()} does not exist")
+            raise NotFound(f"object {oid.hex()} does not exist", next_step=self.unreadable_step)
+
+    @property
+    def unreadable_step(self) -> str:
+        """The advice for an id that is not among `readable_ids`; empty if nothing is withheld."""
+        return UNREADABLE_STEP if self.reached else ""
 
     def readable_ids(self, oids: Collection[bytes]) -> set[bytes]:
         """Returns the `oids` that are stored, and that this caller may read by their ids."""

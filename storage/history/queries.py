@@ -7,7 +7,6 @@ of a query, named like their keys in [api]; a truncated result names that key.
 from __future__ import annotations
 
 import fnmatch
-import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -134,29 +133,6 @@ class IsAncestor(Query[bool]):
     def answer(self, history: History) -> bool:
         """Returns whether one commit is an ancestor of another, or equal to it."""
         return merge_base.is_ancestor(history, self.ancestor, self.descendant)
-
-
-class Reached(Query[list[bytes]]):
-    """The query for those of `commits` that any of `tips` reaches.
-
-    A tip is an object of any type.
-    """
-
-    label = "reached_commits"
-    tips: bytes  # joined, since there may be 100,000
-    commits: list[bytes]
-
-    def answer(self, history: History) -> list[bytes]:
-        """Returns those of the query's commits that are reachable from any of its tips."""
-        history.require_commit_graph()
-        width, key = history.hash_bytes, hashlib.sha256(self.tips).digest()
-
-        def tips() -> list[bytes]:
-            starts = range(0, len(self.tips), width)
-            history.spend(len(starts) // 2)
-            return history.reader.roots(self.tips[at : at + width] for at in starts).commits
-
-        return [oid for oid in self.commits if history.any_reaches(key, tips, oid)]
 
 
 class Forced(Query[list[bool | None]]):

@@ -17,7 +17,7 @@ from quorepo.rpc.edge.reads.query_workers import Queries
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import LimitExceeded, Unavailable
-from quorepo.storage.git.builder.reached_job import FindReached
+from quorepo.storage.git.builder.reached_job import ConfirmReached, FindReached
 from quorepo.storage.git.tables.fork_reach import RefValues
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.limits import StorageLimits
@@ -100,22 +100,35 @@ class ForkWalks:
             values.verdicts[oid] = oid in await self.with_long_walks(view, reached)
 
     async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
-        """Has workers check the reachability of the objects in short jobs, and caches the
-        results.
+        """Has workers check the reachability of the objects, and caches the results.
+
+        HEAD comes first. It reaches most objects, and its check does not grow with the refs.
         """
-        reads = self._reads
-        values, repository = await reads.states.in_thread(
-            lambda: (reads.forks.values(view), view.describe())
-        )
-        assert values is not None
+        verdicts: dict[bytes, bool] = {}
+        if head := view.resolve(b"HEAD"):
+            found = await self._run_to_end(ConfirmReached(head, oids), view.describe(), view.path)
+            verdicts = dict.fromkeys(found, True)
+        if others := [oid for oid in oids if oid not in verdicts]:
+            verdicts |= await self._walk(view, others)
+        self._reads.forks.remember(view, verdicts)
+
+    async def _walk(self, view: RepositoryView, oids: list[bytes]) -> dict[bytes, bool]:
+        """Decides each object by all ref values that count for the view, in short jobs."""
+
+        def starting_points() -> RefValues:
+            values = self._reads.forks.values(view)
+            assert values is not None
+            values.present = list(set(values.oids).intersection(view.refs.values()))
+            return values
+
+        values = await self._reads.states.in_thread(starting_points)
         ends_at = time.monotonic() + self._limits.worker_timeout_s
         job, verdicts = FindReached(values, oids, _WALK_S), dict[bytes, bool]()
         while job.oids:
             _check_time(ends_at)
-            decided = await self._run_to_end(job, repository, view.path)
-            verdicts.update(decided)
+            verdicts |= await self._run_to_end(job, view.describe(), view.path)
             job = FindReached(values, [oid for oid in oids if oid not in verdicts], _WALK_S, True)
-        await reads.states.in_thread(lambda: reads.forks.remember(view, verdicts))
+        return verdicts
 
     async def _run_to_end[T](self, job: Job[T], repository: PackSetDescription, path: str) -> T:
         """Runs a worker job that continues even if its request is cancelled. Cancelling a job kills

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from cachetools import LRUCache
 
@@ -32,6 +32,7 @@ from quorepo.storage.packs.read_budget import (
 )
 
 _STEPS_MAX = 1500  # commits that one query passes in this process: 10 to 20 ms
+_HEAD_STEPS_MAX = 200  # likewise from HEAD alone; enough for the walk to try the packs' tables
 _WALKED_MAX = 20_000  # commits of one fork that this process keeps
 _ANSWERS_MAX = 100_000  # of workers, about one fork
 _FORKS_CACHED_MAX = 256
@@ -64,6 +65,13 @@ class _Fork:
     def growth(self) -> int:
         """Returns how many ids the checks have added to the values of the refs."""
         return self.reach.size() - len(self.values) + len(self.answers)
+
+    def known(self, oid: bytes, counter: int) -> bool | None:
+        """Returns whether an object is reachable at a revision; None if that is not cached."""
+        unreached_until = self.answers.get(oid, -1)
+        if unreached_until is None or oid in self.reach.found:
+            return True
+        return False if unreached_until >= counter else None
 
 
 class Forks:
@@ -100,42 +108,46 @@ class Forks:
         NeedsLongWalk.
         """
         fork = self._fork(view)
-        if all(oid in fork.reach.found or fork.answers.get(oid, 0) is None for oid in oids):
-            return set(oids)
-        reader, steps = CommitReader(view.packs), itertools.count()
+        verdicts = {oid: fork.known(oid, view.row.counter) for oid in oids}
+        if unknown := [oid for oid, verdict in verdicts.items() if verdict is None]:
+            verdicts |= self._walk(view, unknown)
 
-        def spend() -> None:
-            charge(0)
-            if next(steps) >= _STEPS_MAX:
-                raise TooMuchWork
-
-        with self._current(view) as fork:
-            verdicts = {oid: _verdict(fork, view, reader, oid, spend) for oid in oids}
-        if open_oids := [oid for oid, verdict in verdicts.items() if verdict is None]:
+        if unknown := [oid for oid, verdict in verdicts.items() if verdict is None]:
             leave_event_loop()
-            raise NeedsLongWalk(open_oids)
+            raise NeedsLongWalk(unknown)
         return {oid for oid, verdict in verdicts.items() if verdict}
 
-    def remember(self, view: RepositoryView, verdicts: Mapping[bytes, bool]) -> None:
-        """Caches, for each object in `verdicts`, whether a worker has found it reachable from a
-        fork's present or past refs.
-        """
-        with self._current(view) as fork:
-            if len(fork.answers) > _ANSWERS_MAX:
-                fork.answers.clear()
-            for oid, is_reached in verdicts.items():
-                known = fork.answers.get(oid, 0)
-                is_known = is_reached or known is None
-                fork.answers[oid] = None if is_known else max(known or 0, view.row.counter)
+    def _walk(self, view: RepositoryView, oids: list[bytes]) -> dict[bytes, bool]:
+        """Decides the commits and tags among `oids`, as far as short walks suffice.
 
-    def note_reached(self, view: RepositoryView, oid: bytes) -> None:
-        """Caches an object as reachable from a fork's refs, because a caller has found it by its
-        path in a reachable tree.
+        HEAD comes first, because the values of all refs must be read for each reader's time.
+        """
+        reader = CommitReader(view.packs)
+        oids = [oid for oid in oids if _is_commit_or_tag(view, oid)]
+
+        from_head = ReachabilityWalk()
+        from_head.add(filter(None, [view.resolve(b"HEAD")]))
+        decided = _short_walk(from_head, reader, oids, _HEAD_STEPS_MAX)
+        verdicts = {oid: True for oid, is_reached in decided if is_reached}
+        self.remember(view, verdicts)
+
+        if others := [oid for oid in oids if oid not in verdicts]:
+            with self._current(view) as fork:
+                has_room = len(fork.reach.found) - len(fork.values) < _WALKED_MAX
+                steps_max = _STEPS_MAX if has_room else 0
+                verdicts.update(_short_walk(fork.reach, reader, others, steps_max))
+        return verdicts
+
+    def remember(self, view: RepositoryView, verdicts: Mapping[bytes, bool]) -> None:
+        """Caches, for each object in `verdicts`, whether the fork's present or past refs reach it.
+        Does not block.
         """
         answers = self._fork(view).answers
         if len(answers) > _ANSWERS_MAX:
             answers.clear()
-        answers[oid] = None
+        for oid, is_reached in verdicts.items():
+            known = answers.get(oid, 0)
+            answers[oid] = None if is_reached or known is None else max(known, view.row.counter)
 
     def _fork(self, view: RepositoryView) -> _Fork:
         key = view.repository_id, _epoch(view)
@@ -189,20 +201,27 @@ def _epoch(view: RepositoryView) -> Epoch:
     return view.row.incarnation, view.row.prune_epoch, view.past
 
 
-def _verdict(
-    fork: _Fork, view: RepositoryView, reader: CommitReader, oid: bytes, spend: Callable[[], None]
-) -> bool | None:
-    """Returns whether the object is reachable; None if that needs a long history walk."""
-    unreached_until = fork.answers.get(oid, -1)
-    if unreached_until is None or oid in fork.reach.found:
-        return True
-    if unreached_until >= view.row.counter:
-        return False
-    if (
-        len(fork.reach.found) - len(fork.values) < _WALKED_MAX
-        and reader.objects.object_type(oid) not in (TREE, BLOB)
-        and has_commit_graphs(reader.objects)
-    ):
-        with contextlib.suppress(TooMuchWork):
-            return fork.reach.has(reader, oid, spend)
-    return None
+def _is_commit_or_tag(view: RepositoryView, oid: bytes) -> bool:
+    charge(0)
+    return view.packs.object_type(oid) not in (TREE, BLOB)
+
+
+def _short_walk(
+    walk: ReachabilityWalk, reader: CommitReader, oids: list[bytes], steps_max: int
+) -> Iterator[tuple[bytes, bool]]:
+    """Yields each of these commits and tags that the walk decides within `steps_max`, and whether
+    it is reachable.
+    """
+    steps = itertools.count()
+
+    def spend() -> None:
+        charge(0)
+        if next(steps) >= steps_max:
+            raise TooMuchWork
+
+    for oid in oids:
+        if oid in walk.found:
+            yield oid, True
+        elif steps_max and has_commit_graphs(reader.objects):
+            with contextlib.suppress(TooMuchWork):
+                yield oid, walk.has(reader, oid, spend)

@@ -197,7 +197,7 @@ class HistoryReads:
         commit, so that a later read of it needs no reachability check.
         """
         if view.hides_unreached and not view.foreign:
-            self._reads.forks.note_reached(view, oid)
+            self._reads.forks.remember(view, {oid: True})
 
     async def read[T](
         self,

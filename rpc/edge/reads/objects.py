@@ -107,7 +107,8 @@ def blob_size(history: History, view: RepositoryView, oid: bytes) -> int:
     """
     kind = view.packs.object_type(oid) if history.readable_ids([oid]) else None
     if kind is None:
-        raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
+        message = f"object {oid.hex()} is not in {view.path!r}"
+        raise NotFound(message, next_step=history.unreadable_step)
     if kind != BLOB:
         raise InvalidArgument(f"object {oid.hex()} is a {_type_name(kind)}, not a blob")
     return view.packs.object_size(oid)

@@ -15,15 +15,15 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.request_context import required_request
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history import revisions
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.queries import Reached
 from quorepo.storage.packs.packfile import COMMIT, TAG
 
 _HEX = re.compile(rb"[0-9a-fA-F]{4,}")
@@ -65,9 +65,14 @@ class VisibleCommits:
     Views come from `VisibleRefs.shown_to`.
     """
 
-    def __init__(self, history: HistoryReads, api: ApiSection) -> None:
+    def __init__(
+        self,
+        history: HistoryReads,
+        fetched_by: Callable[[Identity, RepositoryView], RepositoryView],
+    ) -> None:
+        """`fetched_by` is that of `VisibleRefs`."""
         self._history = history
-        self._api = api
+        self._fetched_by = fetched_by
 
     async def locate(self, view: RepositoryView, text: bytes, *, may_write: bool) -> CommitAndPath:
         """Resolves a URL's `REV/PATH`, such as `main/Makefile`, to a commit that the caller may
@@ -147,36 +152,16 @@ class VisibleCommits:
             return None
         start = digits.decode().lower()
 
-        def stored(history: History) -> list[bytes]:
-            kind = history.objects.object_type
-            return [oid for oid in revisions.candidates(history, start) if kind(oid) == COMMIT]
+        def readable(history: History) -> set[bytes]:
+            kind, stored = history.objects.object_type, revisions.candidates(history, start)
+            return history.readable_ids([oid for oid in stored if kind(oid) == COMMIT])
 
-        left = await self._history.read(view, stored, small=True)
-        found: list[bytes] = []
-        # HEAD first: it reaches most commits, and its walk outlives pushes to other refs.
-        for tips in (_head, _tips):
-            if left:
-                found += await self._history.ask(
-                    view,
-                    Reached,
-                    lambda _, tips=tips, left=left: Reached(tips(view), left),  # type: ignore[misc]
-                    lambda _, reached: reached,
-                    self._api.read_timeout_s,
-                )
-                left = [oid for oid in left if oid not in found]
-        found = sorted(oid for oid in found if oid.hex().startswith(start))
+        seen = self._fetched_by(required_request().identity, view)
+        commits = await self._history.read(seen, readable, small=True)
+        found = sorted(oid for oid in commits if oid.hex().startswith(start))
         if len(found) > 1:
             raise revisions.AmbiguousObject(start, [oid.hex() for oid in found])
         return found[0] if found else None
-
-
-def _head(view: RepositoryView) -> bytes:
-    return view.git_view().head_oid() or b""
-
-
-def _tips(view: RepositoryView) -> bytes:
-    key = "visible tips" if view.hides_refs else "tips"
-    return view.encoded(key, lambda _: b"".join(view.refs_view().tips()))
 
 
 def _refs_at_start(view: RepositoryView, text: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -52,6 +52,7 @@ class HistoryPages:
 
     def __init__(
         self,
+        commits: VisibleCommits,
         downloads: Downloads,
         heads: ComparedHeads,
         history: HistoryReads,
@@ -69,7 +70,7 @@ class HistoryPages:
         self._reads = reads
         self._texts = texts
         self._api = api
-        self._commits = VisibleCommits(history, api)
+        self._commits = commits
 
     def routes(self) -> list[Route]:
         """Returns the routes that `Site` registers."""

@@ -50,11 +50,13 @@ class SearchPage:
     A later page adds `at=COMMIT&after=PATH&line=N`, so a push in between makes it skip nothing.
     """
 
-    def __init__(self, history: HistoryReads, reads: Reads, api: ApiSection) -> None:
+    def __init__(
+        self, commits: VisibleCommits, history: HistoryReads, reads: Reads, api: ApiSection
+    ) -> None:
         self._history = history
         self._reads = reads
         self._api = api
-        self._commits = VisibleCommits(history, api)
+        self._commits = commits
 
     def routes(self) -> list[Route]:
         """Returns the routes that `Site` registers."""

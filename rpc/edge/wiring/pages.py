@@ -108,8 +108,16 @@ def _repository_routes(
         *downloads.routes(),
         *LfsPage(history, lfs.files, replica.states, locations, api).routes(),
         *HistoryPages(
-            downloads, heads, history, lfs.files, previews, replica.reads, texts, api
+            content.visible_commits,
+            downloads,
+            heads,
+            history,
+            lfs.files,
+            previews,
+            replica.reads,
+            texts,
+            api,
         ).routes(),
         *RefLists(history, replica.states, access.visible_refs, api).routes(),
-        *SearchPage(history, replica.reads, api).routes(),
+        *SearchPage(content.visible_commits, history, replica.reads, api).routes(),
     ]

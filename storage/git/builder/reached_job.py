@@ -8,10 +8,11 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.git.builder.fetch_jobs import visible_objects
 from quorepo.storage.git.builder.reachability import VisibleObjects
 from quorepo.storage.git.objects.tree_modes import KIND_OF
 from quorepo.storage.git.tables.commit_reader import CommitReader, tree_entry_pattern
-from quorepo.storage.git.tables.fork_reach import RefValues, cached_walk
+from quorepo.storage.git.tables.fork_reach import CachedWalks, RefValues
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -37,7 +38,7 @@ class ReachabilityCheck:
         self, context: JobContext, objects: PackSet, values: RefValues, near: Sequence[bytes] = ()
     ) -> None:
         self.reader = CommitReader(objects)
-        self.walk = cached_walk(context, values)
+        self.walks = CachedWalks(context, self.reader, values)
         self._objects = objects
         self._values = values
         self._commits = near
@@ -58,7 +59,7 @@ class ReachabilityCheck:
         other_work_s = began_at - self._started_at - self._walked_s
         left_s = self._values.walk_s * max(1, other_work_s) - self._walked_s
         try:
-            return self.walk.has(self.reader, oid, _time_limit(left_s))
+            return self.walks.has(oid, _time_limit(left_s))
         except _TimeIsUp:
             raise Unavailable("an object needs a long walk", undecided_oid=oid.hex()) from None
         finally:
@@ -72,7 +73,7 @@ class ReachabilityCheck:
             if self._unread.pop(oid, False) is None:
                 self._last_tree = oid
             return True
-        if oid in self.walk.found:
+        if oid in self.walks.own.found:
             return True
         if self._objects.object_type(oid) not in (TREE, BLOB):
             return False
@@ -82,8 +83,8 @@ class ReachabilityCheck:
         if oid in self._near:
             return self.is_confirmed(oid)
         if self._visible.is_reachable_by_tables(oid):
-            self.walk.add([oid])
-        return oid in self.walk.found
+            self.walks.own.add([oid])
+        return oid in self.walks.own.found
 
     @cached_property
     def _visible(self) -> VisibleObjects:
@@ -135,6 +136,19 @@ def _time_limit(walk_s: float) -> Callable[[], None]:
     return spend
 
 
+class ConfirmReached(Job[list[bytes]]):
+    """The job that finds those objects that the packs' tables prove to be reachable from `tip`."""
+
+    name = "confirm_reached"
+    tip: bytes
+    oids: list[bytes]
+
+    def run(self, context: JobContext) -> list[bytes]:
+        """Returns the confirmed objects. The others may be reachable too."""
+        with visible_objects(context.repository, [self.tip]) as visible:
+            return list(filter(visible.is_reachable_by_tables, self.oids))
+
+
 class FindReached(Job[dict[bytes, bool]]):
     """The job that finds which of some stored objects are reachable from a given set of current or
     former ref targets (`values`).
@@ -154,11 +168,11 @@ class FindReached(Job[dict[bytes, bool]]):
         objects not checked within the time limit are omitted.
         """
         reached = ReachabilityCheck(context, context.repository.open(), self.values)
-        is_known = reached.walk.found.__contains__ if self.resumes else reached.is_confirmed
-        verdicts = dict.fromkeys(filter(is_known, self.oids), True)
+        confirmed = () if self.resumes else filter(reached.is_confirmed, self.oids)
+        verdicts = dict.fromkeys(confirmed, True)
 
         spend = _time_limit(self.walk_s)
         with contextlib.suppress(_TimeIsUp):
             for oid in self.oids:
-                verdicts[oid] = reached.walk.has(reached.reader, oid, spend)
+                verdicts[oid] = oid in verdicts or reached.walks.has(oid, spend)
         return verdicts

@@ -3,6 +3,9 @@
 A fork shares its source's packs, and these also hold objects that no ref of the fork ever reached.
 The walk in this module tells the two apart. Between two prunes the set of reached objects only
 grows, so one walk serves all revisions.
+
+The same walk limits a reader to a part of the past. Refusing a tree or a blob takes reading all
+trees, so readers share the walk through those of the present refs (`CachedWalks`).
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import chain
 from typing import NamedTuple
 
@@ -61,6 +64,7 @@ class RefValues(Struct):
 
     epoch: Epoch
     oids: list[bytes]
+    present: list[bytes] = field(default_factory=list)  # those that refs point to now, if known
     walk_s: float = 0.0  # after which `ReachabilityCheck` stops its walk
     verdicts: dict[bytes, bool] = field(default_factory=dict)  # for the objects it stopped at
 
@@ -75,8 +79,10 @@ class ReachabilityWalk:
     ancestors of the queued commits. Marks only confirm a commit. Only the walk refuses one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, skipped: Container[bytes] = ()) -> None:
+        """The walk neither finds nor passes the objects in `skipped`."""
         self.found: set[bytes] = set()
+        self._skipped = skipped
         self._unread: list[bytes] = []  # found; the walk has yet to read them
         self._commits: list[tuple[int, tuple[bytes, ...]]] = []  # heap of (-generation, parents)
         self._trees: deque[bytes] = deque()
@@ -96,9 +102,17 @@ class ReachabilityWalk:
 
     def add(self, oids: Iterable[bytes]) -> None:
         """Marks these objects as reachable, and queues the new ones for the walk."""
-        new = set(oids) - self.found
+        new = [oid for oid in set(oids) - self.found if oid not in self._skipped]
         self._unread += new
-        self.found |= new
+        self.found.update(new)
+
+    def read_commits(self, reader: CommitReader, spend: Callable[[], None]) -> None:
+        """Finds all commits, without reading a tree. `spend` is as in `has`."""
+        while self._unread or self._commits:
+            if self._unread:
+                self._read_next(reader, spend)
+            else:
+                self.add(heapq.heappop(self._commits)[1])
 
     def has(
         self, reader: CommitReader, oid: bytes, spend: Callable[[], None] = lambda: None
@@ -124,11 +138,7 @@ class ReachabilityWalk:
                 self._mark(reader.objects, oid)
                 self._add_if_marked(reader.objects, oid)
             elif self._unread:
-                spend()
-                self._steps_until_marking -= 1
-                following = self._read(reader, self._unread[-1])
-                self._unread.pop()
-                self.add(following)
+                self._read_next(reader, spend)
             elif is_content and self._trees:
                 spend()
                 self._enter(reader.objects)
@@ -165,6 +175,13 @@ class ReachabilityWalk:
         if pack.digest == self._marked_pack and rank is not None and self._marks[rank]:
             self.add([oid])
 
+    def _read_next(self, reader: CommitReader, spend: Callable[[], None]) -> None:
+        spend()
+        self._steps_until_marking -= 1
+        following = self._read(reader, self._unread[-1])
+        self._unread.pop()
+        self.add(following)
+
     def _read(self, reader: CommitReader, oid: bytes) -> list[bytes]:
         """Queues an object by its type. Returns the target of a tag."""
         try:
@@ -196,7 +213,7 @@ class ReachabilityWalk:
             self._entered.add(tree)
         self.found.add(self._trees.popleft())
         for mode, oid in entries:
-            if oid not in self.found and KIND_OF[mode] != COMMIT:
+            if oid not in self.found and oid not in self._skipped and KIND_OF[mode] != COMMIT:
                 self.found.add(oid)
                 if KIND_OF[mode] == TREE:
                     self._trees.appendleft(oid)
@@ -218,16 +235,84 @@ class ReachableOnly(PackSet):
         return located if located is not None and self._is_reached(oid) else None
 
 
+class _SharedWalk(ReachabilityWalk):
+    """A walk from the values that a repository's refs had at one moment."""
+
+    def __init__(self, roots: Iterable[bytes]) -> None:
+        super().__init__()
+        self.roots = frozenset(roots)
+        self.add(self.roots)
+
+
 _walks: LRUCache[tuple[object, ...], ReachabilityWalk] = LRUCache(_WALKS_CACHED_MAX)
 
 
-def cached_walk(context: JobContext, values: RefValues) -> ReachabilityWalk:
-    """Returns this worker's cached, resumable walk over a fork's reachable objects, after adding
-    the ref targets in `values` as starting points.
+class CachedWalks:
+    """Finds whether a reader's ref values reach an object, by walks that a worker's jobs resume.
+
+    The reader's `own` walk decides commits and tags. For trees and blobs, all readers of a
+    repository share one walk, and each adds only a walk through the rest of its past. The two
+    together cover all that the reader may read, so they can refuse an object. But refs may have
+    moved since the shared walk began, so it confirms one only if the reader reaches all its roots.
     """
-    key = (context.repository.key, values.epoch)
-    reach = _walks.pop(key, None) or ReachabilityWalk()
-    trim(_walks, _OBJECTS_CACHED_MAX, ReachabilityWalk.size)
-    _walks[key] = reach
-    reach.add(values.oids)
-    return reach
+
+    def __init__(self, context: JobContext, reader: CommitReader, values: RefValues) -> None:
+        self._reader = reader
+        self._values = values
+        self._own_key = (context.repository.key, values.epoch)
+        self._shared_key = (context.repository.key, *values.epoch[:2])
+
+        # This job's walks stay, however large they are.
+        keys = (self._own_key, self._shared_key, (*self._own_key, "rest"))
+        kept = [(key, _walks.pop(key)) for key in keys if key in _walks]
+        trim(_walks, _OBJECTS_CACHED_MAX, ReachabilityWalk.size)
+        _walks.update(kept)
+
+        self.own = _walks.setdefault(self._own_key, ReachabilityWalk())
+        self.own.add(values.oids)
+        self._rest: ReachabilityWalk | None = None
+        self._trusts_shared = False
+
+    def has(self, oid: bytes, spend: Callable[[], None]) -> bool:
+        """Returns whether the stored object `oid` is reachable. `spend` is as in
+        `ReachabilityWalk.has`.
+        """
+        reader = self._reader
+        if oid in self.own.found or reader.objects.object_type(oid) not in (TREE, BLOB):
+            return self.own.has(reader, oid, spend)
+
+        shared = _walks.get(self._shared_key)
+        if not isinstance(shared, _SharedWalk) or (self._values.present and not shared.roots):
+            shared = self._begin_shared()
+        if self._rest_above(shared, spend).has(reader, oid, spend):
+            return True
+        if not shared.has(reader, oid, spend):
+            return False
+        if self._reaches_roots(shared, spend):
+            return True
+
+        self._begin_shared()  # from roots that this reader has, so the next attempt is the last
+        return self.has(oid, spend)
+
+    def _begin_shared(self) -> _SharedWalk:
+        """Replaces the shared walk, and drops the walks that have skipped what it had found."""
+        for key in [key for key in _walks if key[0] == self._own_key[0] and key[-1] == "rest"]:
+            del _walks[key]
+        self._rest = None
+        shared = _walks[self._shared_key] = _SharedWalk(self._values.present)
+        return shared
+
+    def _rest_above(self, shared: _SharedWalk, spend: Callable[[], None]) -> ReachabilityWalk:
+        """Returns the walk through the reader's objects that `shared` does not reach."""
+        if self._rest is None:
+            shared.read_commits(self._reader, spend)
+            self._rest = _walks.setdefault((*self._own_key, "rest"), ReachabilityWalk(shared.found))
+            self._rest.add(self._values.oids)
+        return self._rest
+
+    def _reaches_roots(self, shared: _SharedWalk, spend: Callable[[], None]) -> bool:
+        self._trusts_shared = self._trusts_shared or all(
+            root in self._reader.objects and self.own.has(self._reader, root, spend)
+            for root in shared.roots - self.own.found
+        )
+        return self._trusts_shared

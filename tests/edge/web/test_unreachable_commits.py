@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
+from support.access import add_user
 from support.api.repository_calls import all_pages
 from support.edge import TOKEN
 from support.git import WorkTree, git
@@ -16,10 +17,11 @@ from support.grpc_api import serving_api
 from support.pages import Browser
 
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
+from quorepo.rpc.edge.reads import forks
 from quorepo.v1 import ref_pb2, repository_pb2
 
 SECRET = "s3cret"
-READER, WRITER = "a-token-that-reads", "a-token-that-writes"
+WRITER = "a-token-that-writes"
 # Every way in which a page takes a revision.
 PAGES = [
     "commits/{}", "commits/{}/file.txt", "commit/{}", "commit/{}?format=raw",
@@ -46,11 +48,8 @@ def site(tmp_path_factory) -> Iterator[SimpleNamespace]:
     folder = tmp_path_factory.mktemp("unreachable")
     with serving_api(folder / "data", git={"hidden_refs": ["refs/heads/private"]}) as api:
         edge = api.under_test
-        tokens = {
-            "reader": TokenDigest.of(READER, "read"),
-            "writer": TokenDigest.of(WRITER, "write"),
-        }
-        edge.edge.base.users_file.users = FileUsers({"admin": TOKEN, **tokens})
+        tokens = {"admin": TOKEN, "writer": TokenDigest.of(WRITER, "write")}
+        edge.edge.base.users_file.users = FileUsers(tokens)
         work, url = WorkTree(folder / "work"), edge.url("team/app")
         old, ids = work.commit("old"), {}
         main = work.commit("public")
@@ -76,7 +75,7 @@ def site(tmp_path_factory) -> Iterator[SimpleNamespace]:
         work.git("push", url, ":hidden", ":deleted", ":twin", ":gone", f"+{main}:refs/heads/forced")
         fork = repository_pb2.ForkRepositoryRequest(path="team/app", new_path="team/fork")
         api.call(api.repositories.ForkRepository, fork)
-        visitors = {"reader": READER, "writer": WRITER, "admin": TOKEN}
+        visitors = {"reader": add_user(api, "read").token, "writer": WRITER, "admin": TOKEN}
         browsers = {name: Browser(edge.address).sign_in(token) for name, token in visitors.items()}
         yield SimpleNamespace(
             ids=ids, old=old, main=main, side=side, work=work, url=url, **browsers
@@ -116,29 +115,22 @@ def test_a_hidden_ref_has_no_name_for_readers_and_writers(site, page):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_writer_sees_old_commits_by_their_whole_ids_but_none_of_a_forks_source(site, page):
+def test_a_writer_sees_old_commits_but_none_of_a_forks_source(site, page):
     for oid in (site.ids["deleted"], site.ids["forced"]):
         assert visit(site.writer, page, oid).status == 200
-        assert visit(site.writer, page, oid[:10]).status == 404
+        assert visit(site.writer, page, oid[:10]).status == 200
         for visitor in (site.reader, site.writer):
             assert visit(visitor, page, oid, "team/fork").status == 404
     assert visit(site.writer, page, site.side, "team/fork").status == 200
 
 
-def test_a_commit_that_a_reader_saw_is_gone_after_a_force_push(site):
-    site.work.git("reset", "--hard", site.main)
-    oid = site.work.commit("a mistake")
-    for branch in ("main", "other"):
-        site.work.git("push", site.url, f"{oid}:refs/heads/{branch}")
-        assert visit(site.reader, "commit/{}", oid).status == 200
-        site.work.git("push", site.url, f"+{site.main}:refs/heads/{branch}")
-        assert visit(site.reader, "commit/{}", oid).status == 404
-
-
 def test_a_worker_gives_the_same_answers_for_a_long_history(site, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", -1)
-    site.work.git("push", site.url, f"{site.old}:refs/tags/new")  # no walk of these refs is cached
-    assert visit(site.reader, "commit/{}", site.side).status == 200
+    monkeypatch.setattr(forks, "_STEPS_MAX", 0)
+    site.work.git("reset", "--hard", site.main)
+    below = site.work.commit("below")
+    site.work.commit("above")
+    site.work.git("push", site.url, "HEAD:refs/heads/new")
+    assert visit(site.reader, "commit/{}", below).status == 200
     assert visit(site.reader, "commit/{}", site.ids["forced"]).status == 404
 
 

@@ -63,8 +63,10 @@ def test_the_pages_of_a_comparison_keep_their_commits_and_name_a_moved_branch(
     assert "b/a\n" in reader.get(second.link("Raw diff")).text
     assert "b/a\n" in reader.get(following.replace("?", ".diff?")).text
 
-    # The link must not open what a force push took back, nor tell it from a missing commit.
+    # A later reader must not get what a force push took back, nor tell it from a missing commit.
     push("HEAD~2:refs/heads/fix", to=other)
+    assert files_of(reader.get(following)) == ["c", "d"]
+    reader = Browser(admin.address).sign_in(add_user(api, "read").token)
     gone, missing = (reader.get(following.replace(reviewed, oid)) for oid in (reviewed, "1" * 40))
     assert (gone.status, gone.text) == (404, missing.text)
     assert "no longer available" in gone.words()
