@@ -206,6 +206,13 @@ def test_a_refusal_takes_many_short_jobs_and_a_path_takes_none(api, app, monkeyp
         assert walks.get() > before + 1
 
 
+def test_an_object_of_the_default_branch_needs_no_list_of_ref_values(api, app, monkeypatch):
+    monkeypatch.delattr(forks, "ref_values")
+    with quorepo.Client(app.endpoint, token=add_user(api, "read", app.path).token) as reader:
+        assert reader.blobs.get(app.path, app.blob).data == app.path.encode()
+        assert reader.commits.get(app.path, app.first).oid == app.first
+
+
 def test_a_cached_answer_does_not_outlive_a_change_of_the_hidden_refs(api, app, monkeypatch):
     app.work.git("push", "-q", api.under_test.url(app.path), "main:refs/internal/fix")
     app.take_back()
