@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import base64
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, failure_of
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.commit_options import author_option, missing_lfs_option
 from quorepo.rpc.cli.common.completers import complete_repository
@@ -41,7 +42,12 @@ def command() -> None:
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("path")
 @click.option("--revision", default="HEAD", show_default=True, help="A branch, tag or commit.")
-@click.option("--lfs", is_flag=True, help="Write the Git LFS file instead of its pointer.")
+@click.option(
+    "--lfs/--no-lfs",
+    default=True,
+    show_default=True,
+    help="Write a Git LFS file, and fail if it is missing; --no-lfs writes its pointer.",
+)
 @common_options
 def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings) -> None:
     """Writes a file to standard output; as JSON or YAML its content is in base64.
@@ -51,15 +57,22 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
       quorepo file get team/app README.md
       quorepo file get team/app src/main.py --revision v1 | less
     """
+    from quorepo.errors import NotFound
     from quorepo.rpc.client.content_codecs import blob_oid
 
     with api_client(settings) as client:
-        if lfs and settings.output == "table":  # the file may not fit into memory
-            oid = blob_oid(client.commits.entry(repository, path, revision))
-            for chunk in client.blobs.read(repository, oid, lfs=True):
-                _write(chunk)
-            return
-        blob = client.blobs.file(repository, path, revision, lfs=lfs)
+        try:
+            if settings.output == "table":  # the file may not fit into memory
+                oid = blob_oid(client.commits.entry(repository, path, revision))
+                for chunk in client.blobs.read(repository, oid, lfs=lfs):
+                    _write(chunk)
+                return
+            blob = client.blobs.file(repository, path, revision, lfs=lfs)
+        except NotFound as error:
+            failure = failure_of(error, settings)
+            if error.metadata.get("missing") == "lfs_file":
+                failure.next_step += "; --no-lfs writes the pointer"
+            raise failure from error
     document = {
         "path": path,
         "oid": blob.oid,
@@ -85,8 +98,9 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
     help="The type of PATH; the content of a link is its target. Needed if PATH is a link now.",
 )
 @click.option(
-    "--apply-attributes",
-    is_flag=True,
+    "--apply-attributes/--no-apply-attributes",
+    default=True,
+    show_default=True,
     help="Follow .gitattributes as git add does: line endings, encoding and Git LFS.",
 )
 @missing_lfs_option
@@ -114,6 +128,7 @@ def put(
     Example:
       quorepo file put team/app README.md ./README.md --author "Ada <ada@example.org>"
     """
+    from quorepo.rpc.cli.common.work_tree import in_work_tree_encoding
     from quorepo.rpc.client.types import FileAction
 
     if executable and mode not in (None, "executable"):
@@ -128,10 +143,13 @@ def put(
 
     with api_client(settings) as client:
         name = _default_branch(client, repository) if branch is None else branch
+        actions: Sequence[FileAction] = [FileAction("write", path, content, mode=mode_bits)]
+        if apply_attributes and mode != "link":
+            actions = in_work_tree_encoding(client, repository, name, "", actions)
         result = client.operations.commit_files(
             repository,
             name,
-            [FileAction("write", path, content, mode=mode_bits)],
+            actions,
             message=message or f"Write {path}\n",
             author=author,
             expected_oid=expect,

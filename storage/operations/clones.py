@@ -1,5 +1,5 @@
-"""Checks the files of a new tree: refuses them if a checkout would fail, and warns if they would
-look modified in a fresh clone.
+"""Checks the files of a new tree: refuses them if a checkout would fail or a new content belongs
+in Git LFS, and warns if they would look modified in a fresh clone.
 
 Checks only what an operation changes, so a tree that is already broken can be repaired. The
 limits are those of Linux; `storage/operations/portability.py` warns of what only Windows or macOS
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from quorepo.storage.errors import Rejected
 from quorepo.storage.git.objects.tree_modes import FOLDER, LINK, REGULAR
@@ -18,12 +18,17 @@ from quorepo.storage.history.files.attributes import FILE_NAME, Attributes, Valu
 from quorepo.storage.history.files.conversion import Conversion
 from quorepo.storage.history.files.trees import lfs_pointer, list_tree
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.lfs.lfs_jobs import named_server, names_other_server
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.operations.conflicts import named
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.fsck_names import Name, classify_name
 
 Changed = Mapping[bytes, Entry | None]  # files by path; None: the file is gone
+
+WRITE_LFS_FILE = "write its content with `quorepo file put`, MCP's commit, or apply_attributes"
 
 _NAME_BYTES_MAX, _PATH_BYTES_MAX = 255, 4095  # NAME_MAX, and PATH_MAX without the NUL
 _REFUSED_NAMES = Name.DOT | Name.DOTDOT | Name.DOTGIT
@@ -59,6 +64,57 @@ def _problem(objects: NewObjects, path: bytes, mode: int, oid: bytes) -> str:
     return ""
 
 
+def check_pointers(
+    objects: NewObjects,
+    tree: bytes,
+    written: Iterable[bytes],
+    edited: bytes | None,
+    merged: Sequence[bytes],
+    old_path: Callable[[bytes], bytes] = lambda path: path,
+    *,
+    next_step: str,
+    **metadata: str,
+) -> None:
+    """Raises Rejected if `tree` has raw bytes at a `written` path where `git add` stores a pointer.
+
+    Bytes that the tree `edited` has at the file's `old_path` are not new. A file that it or one of
+    the `merged` trees stores so may be edited, because clones show it as modified already.
+    """
+    history = objects.history
+    attributes = functools.cache(lambda root: Attributes(history, root, needed={b"filter"}))
+
+    def is_raw(root: bytes, path: bytes) -> bool:
+        is_lfs = attributes(root).of(path).get(b"filter") == b"lfs"
+        oid = _file_at(history, root, path) if is_lfs else None
+        return oid is not None and not _is_pointer(history, oid)
+
+    def is_new(path: bytes) -> bool:
+        old = old_path(path)
+        if _file_at(history, edited, old) == _file_at(history, tree, path):
+            return False
+        return not any(is_raw(root, old) for root in (edited, *merged) if root)
+
+    new = [path for path in written if is_raw(tree, path) and is_new(path)]
+    if new and uses_own_lfs(objects, tree):
+        raise Rejected(
+            f"every clone would show {named(new)} as modified: .gitattributes asks for a Git LFS "
+            "pointer, and the content is none",
+            unchanged=True,
+            next_step=next_step,
+            **metadata,
+        )
+
+
+def uses_own_lfs(objects: NewObjects, tree: bytes) -> bool:
+    """Returns whether clones of `tree` get their LFS files from this cluster.
+
+    Raises TooMuchWork if that depends on the cluster's URLs, which only a worker's job brings.
+    """
+    if objects.own_urls is None and named_server(objects.history, tree):
+        raise TooMuchWork
+    return not names_other_server(objects.history, tree, objects.own_urls or ())
+
+
 def dirty_files(
     history: History, tree: bytes, changed: Changed, branch: bytes | None = None
 ) -> list[str]:
@@ -89,8 +145,7 @@ def dirty_files(
 
         size = history.size(oid)
         if values.get(b"filter") == b"lfs":
-            is_pointer = not size or lfs_pointer(history, oid, size)
-            cause = "" if is_pointer else "gives it to Git LFS, but it is no pointer"
+            cause = "" if _is_pointer(history, oid) else "gives it to Git LFS, but it is no pointer"
         elif size > bytes_left:
             is_whole = False
             continue
@@ -124,6 +179,12 @@ def _file_at(history: History, tree: bytes | None, path: bytes) -> bytes | None:
     """Returns the blob at a path, if that is a regular file."""
     entry = history.entry(tree, path.split(b"/")) if tree else None
     return entry[1] if entry and entry[0] in REGULAR else None
+
+
+def _is_pointer(history: History, oid: bytes) -> bool:
+    """Returns whether git-lfs takes a blob for a pointer. An empty file is its own pointer."""
+    size = history.size(oid)
+    return not size or lfs_pointer(history, oid, size) is not None
 
 
 def _may_be_dirty(values: Values) -> bool:

@@ -8,19 +8,24 @@ became empty goes, as in git. Refusals name the path and change nothing.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
 from quorepo.storage.git.objects.tree_modes import FILE, FOLDER, GITLINK, LINK
 from quorepo.storage.history.files.attributes import FILE_NAME, Attributes
 from quorepo.storage.history.files.conversion import Conversion
 from quorepo.storage.history.files.trees import list_tree
-from quorepo.storage.history.lfs.lfs_jobs import names_other_server
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.lfs_pointer import Pointer, parse_pointer
-from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.clones import (
+    check_checkout,
+    check_pointers,
+    dirty_files,
+    uses_own_lfs,
+)
 from quorepo.storage.operations.edited_tree import Entry, encode_tree
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import rewritten
@@ -128,19 +133,21 @@ def edit(
     objects: NewObjects,
     tree: bytes | None,
     actions: Sequence[Action],
+    other_parents: Sequence[bytes] = (),
     *,
     converts: bool,
-    own_urls: Sequence[str],
 ) -> tuple[bytes, list[str], dict[int, Pointer]]:
     """Applies a new commit's file writes, moves and deletions to a tree. Returns the new tree's id,
     warnings about clones, and the new LFS files by the index of their action.
 
     `converts` stores the contents as `git add` would, by the attributes of the new tree. If
-    clones would ask an LFS server outside `own_urls`, no content becomes a pointer.
+    clones would ask another LFS server, no content becomes a pointer. `other_parents` are the
+    commits that a merge adds.
 
     Raises:
         AlreadyExists, NotFound: a path is there, or is not.
-        Rejected: a blob is not the expected one, a part of a path is a file, or a clone would fail.
+        Rejected: a blob is not the expected one, a part of a path is a file, a clone would fail,
+            or a content needs `converts` to become a pointer.
         InvalidArgument: a content is not in its working-tree-encoding.
     """
     root = _Folder(objects, tree)
@@ -151,15 +158,23 @@ def edit(
     meets_attributes = any(FILE_NAME in folder.entries for folder in root.opened())
     if not meets_attributes and not any(path.endswith(FILE_NAME) for path in changed):
         return new, [], {}
+
+    files = {path: entry for path, entry in changed.items() if entry and entry[1] in given}
     pointers: dict[bytes, Pointer] = {}
     if converts:
-        files = {path: entry for path, entry in changed.items() if entry and entry[1] in given}
-        has_lfs = not names_other_server(objects.history, new, own_urls)
-        converted, pointers = _converted(objects, tree, new, files, has_lfs)
+        converted, pointers = _converted(objects, tree, new, files)
         new = rewritten(objects, new, converted)[0]
         changed.update(converted)
-    lfs_files = {given[oid]: pointer for oid, pointer in pointers.items()}
-    return new, dirty_files(objects.history, new, changed), lfs_files
+
+    warnings = dirty_files(objects.history, new, changed)
+    if warnings and not converts:
+        merged = [objects.tree_of(commit) for commit in other_parents]
+        check_pointers(
+            objects, new, files, tree, merged, _old_paths(actions),
+            next_step="set apply_attributes, which stores the content in LFS",
+            needs_field="apply_attributes",
+        )  # fmt: skip
+    return new, warnings, {given[oid]: pointer for oid, pointer in pointers.items()}
 
 
 def _changed(
@@ -181,19 +196,36 @@ def _changed(
     return changed
 
 
+def _old_paths(actions: Sequence[Action]) -> Callable[[bytes], bytes]:
+    """Returns a function that gives a file's path before the moves of it and of its folders."""
+    sources: dict[bytes, bytes] = {}
+
+    def old_path(path: bytes) -> bytes:
+        moved = path
+        while sources and moved and moved not in sources:
+            moved = moved.rpartition(b"/")[0]
+        return sources.get(moved, moved) + path[len(moved) :]
+
+    for action in actions:
+        if action.kind == "move":
+            sources[action.path] = old_path(action.previous_path)
+    return old_path
+
+
 def _converted(
-    objects: NewObjects, old: bytes | None, new: bytes, files: dict[bytes, Entry], has_lfs: bool
+    objects: NewObjects, old: bytes | None, new: bytes, files: dict[bytes, Entry]
 ) -> tuple[dict[bytes, Entry], dict[bytes, Pointer]]:
     """Converts files as `git add` does. Returns the new entries by path, and the new LFS pointers
     by the id of the blob that each replaces."""
     pointers = {}
     history = objects.history
     attributes, converted = Attributes(history, new), {}
+    has_lfs = functools.cache(lambda: uses_own_lfs(objects, new))
     for path, (mode, oid) in files.items():
         if mode in (LINK, GITLINK):
             continue
         values = attributes.of(path)
-        if has_lfs and values.get(b"filter") == b"lfs":
+        if values.get(b"filter") == b"lfs" and has_lfs():
             # Git runs the filter first, so the file keeps its line ends.
             content = history.blob(oid)
             if content and not parse_pointer(content):

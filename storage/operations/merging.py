@@ -24,7 +24,12 @@ from quorepo.storage.history.rules.signed_commits import is_by_server
 from quorepo.storage.history.text.commit_text import commit_text
 from quorepo.storage.history.text.encodings import in_utf8
 from quorepo.storage.operations.carried_edits import FileRule
-from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.clones import (
+    WRITE_LFS_FILE,
+    check_checkout,
+    check_pointers,
+    dirty_files,
+)
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.moves import renamed_folder_conflict
@@ -183,6 +188,12 @@ class _Merger:
         made = self.trees.merge(ancestor, ours, theirs, resolved, self._texts)
         if not isinstance(made, bytes):
             raise _Conflicted(commit, made)
+        if resolved:
+            paths = [one.path for one in resolved.resolutions]
+            check_pointers(
+                self.objects, made, paths, None, [ours, theirs],
+                next_step=f"take a side that has a pointer, or delete it; then {WRITE_LFS_FILE}",
+            )  # fmt: skip
         self.trees.check_carried_edits()
         self.check_folders(ancestor, ours, theirs, made, resolved)
         return made

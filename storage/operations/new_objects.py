@@ -41,6 +41,7 @@ class NewObjects:
     ) -> None:
         """`stored` is a reader of `packs` that has the caches of earlier jobs."""
         self.signer = signer
+        self.own_urls: Sequence[str] | None = None  # of the cluster, which `.lfsconfig` may name
         self.stored = stored or History(packs)  # walks the commits that are not new
         self._packs = packs
         self._new: dict[bytes, tuple[int, bytes]] = {}

@@ -78,7 +78,6 @@ class CommitFiles(Struct, tag=True):
     allow_empty: bool
     apply_attributes: bool = False
     other_parents: Sequence[bytes] = ()
-    own_urls: Sequence[str] = ()  # of the cluster, which `.lfsconfig` may name
 
     def read(self, action: int, offset: int, count: int) -> bytes:
         """Reads `count` bytes at `offset` of the content that was uploaded for the commit's file
@@ -98,7 +97,7 @@ class CommitFiles(Struct, tag=True):
         content = self.content_file.read_bytes() if self.content_file else self.small_content
         actions = [action.with_content(content) for action in self.actions]
         tree, warnings, lfs_files = edit(
-            objects, old_tree, actions, converts=self.apply_attributes, own_urls=self.own_urls
+            objects, old_tree, actions, self.other_parents, converts=self.apply_attributes
         )
         if tree == old_tree and not (self.allow_empty or self.other_parents):
             raise Rejected(
@@ -178,6 +177,7 @@ class RunOperation(Job[OperationResult | Conflicts]):
     signer: Signer | None = None
     file_rules: Sequence[FileRule] = ()  # of `ref`
     keeps: bytes | None = None  # the value of `ref`, if a tag must stay and a branch only advance
+    own_urls: Sequence[str] = ()  # see `NewObjects`
 
     def run(self, context: JobContext) -> OperationResult | Conflicts:
         """Runs a commit, tag, merge or similar operation, and returns the ref's new value with a
@@ -185,6 +185,7 @@ class RunOperation(Job[OperationResult | Conflicts]):
         """
         stored = cached_history(context.repository)
         objects = NewObjects(stored.objects, self.signer, stored)
+        objects.own_urls = self.own_urls
         if isinstance(self.operation, CommitFiles | MakeTag):
             made = self.operation.make(objects)
         elif isinstance(self.operation, Fetch | ApplyPatch):

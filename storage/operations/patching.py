@@ -19,7 +19,12 @@ from msgspec import Struct
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.git.objects.tree_modes import FILE, FOLDER, GITLINK, TYPE_BITS
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.operations.clones import check_checkout, dirty_files
+from quorepo.storage.operations.clones import (
+    WRITE_LFS_FILE,
+    check_checkout,
+    check_pointers,
+    dirty_files,
+)
 from quorepo.storage.operations.conflicts import first_warnings
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.files import check_path, message_warnings, submodule_commit
@@ -88,7 +93,13 @@ class ApplyPatch(Struct, tag=True):
         (tip,) = patcher.parents
         answer: OperationResponse = {"commit": tip.hex(), "tree": patcher.tree.hex()}
         warnings = first_warnings(patcher.warnings)
-        warnings += dirty_files(objects.history, patcher.tree, patcher.changed)
+        if dirty := dirty_files(objects.history, patcher.tree, patcher.changed):
+            merged = [objects.tree_of(commit) for commit in self.parents[1:]]
+            check_pointers(
+                objects, patcher.tree, patcher.changed, old_tree, merged, patcher.old_path,
+                next_step=f"leave it out of the patch, and {WRITE_LFS_FILE}",
+            )  # fmt: skip
+        warnings += dirty
         warnings += unportable_paths(objects.history, old_tree, patcher.tree)
         if warnings:
             answer["warnings"] = warnings
@@ -125,6 +136,11 @@ class _Patcher:
         self.tree = objects.tree_of(spec.parents[0]) if spec.parents else objects.add(TREE, b"")
         self.changed: dict[bytes, Entry | None] = {}
         self.warnings: list[str] = []
+        self._old_paths: dict[bytes, bytes] = {}
+
+    def old_path(self, path: bytes) -> bytes:
+        """Returns a file's path before the renames of all diffs."""
+        return self._old_paths.get(path, path)
 
     def commit(
         self, diff: Iterator[FilePatch], author: bytes, message: bytes, *, needs_diff: bool = False
@@ -153,6 +169,8 @@ class _Patcher:
         check_checkout(objects, changed)
         self.warnings += message_warnings(message)
         self.changed |= changed
+        renames = (file for file in files if file.kind == "rename")
+        self._old_paths |= {file.path: self.old_path(file.old_path) for file in renames}
         self.tree = tree
         self.parents = [objects.add_commit(tree, self.parents, author, spec.committer, message)]
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from quorepo import Client
 from quorepo.errors import ApiError, Conflict
+from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.types import CommitResult, MergeResult
 
 ToolOutput = dict[str, object]
@@ -51,16 +52,20 @@ def changed_files(client: Client, repository: str, base: str, head: str, *known:
         changes.sort(key=lambda one: (not (one.binary or one.left_out), -one.deletions))
         shown = changes[:_FILES_MAX]
         oids = [oid for one in shown for oid in (one.old_oid, one.new_oid) if oid]
-        blobs = client.blobs.batch(repository, oids, head, blob_bytes_max=0) if oids else ()
-        sizes = {blob.oid: blob.size for blob in blobs}
+        batch = client.blobs.batch(repository, oids, head, blob_bytes_max=POINTER_BYTES[-1])
+        blobs = list(batch) if oids else []
     except ApiError as error:
         return {"warnings": [*known, f"{_UNCOUNTED}: {error}"]}
+
+    pointers = {blob.oid: found for blob in blobs if (found := parse_pointer(blob.data or b""))}
+    sizes = {blob.oid: pointers.get(blob.oid, blob).size for blob in blobs}
     files, warnings = [], list(known)
     for one in shown:
         path = (one.new_path or one.old_path).decode(errors="backslashreplace")
         old, new = sizes.get(one.old_oid, 0), sizes.get(one.new_oid, 0)
         row: ToolOutput = {"path": path, "status": one.status, "old_bytes": old, "new_bytes": new}
-        if not (one.binary or one.left_out):
+        is_lfs = one.old_oid in pointers or one.new_oid in pointers
+        if not (one.binary or one.left_out or is_lfs):
             row |= {"lines_added": one.additions, "lines_removed": one.deletions}
         if one.status == "renamed":
             row["old_path"] = one.old_path

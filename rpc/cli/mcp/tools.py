@@ -14,6 +14,7 @@ from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
+from quorepo.rpc.cli.common.work_tree import in_work_tree_encoding
 from quorepo.rpc.cli.mcp.edits import Changes, Choices, new_contents
 from quorepo.rpc.cli.mcp.reports import ToolOutput, changed_files, committed, conflict_lines, merged
 from quorepo.rpc.client.content_codecs import blob_oid
@@ -94,7 +95,7 @@ class Reads:
         Name a commit to get all pages of one version.
         """
         entry = self.client.commits.entry(repository, path, revision)
-        chunks = self.client.blobs.read(repository, blob_oid(entry))
+        chunks = self.client.blobs.read(repository, blob_oid(entry), lfs=True)
         if start_line or end_line:
             first = start_line or 1
             answer = _line_page(chunks, first, end_line or first + _PAGE_ROWS - 1, offset)
@@ -253,6 +254,7 @@ class Writes:
             author=self.author,
             start=start,
             expected_oid=expected_oid,
+            apply_attributes=True,
             request_id=request_id,
         )
 
@@ -262,9 +264,10 @@ class Writes:
             def read(path: str) -> bytes:
                 at = base or (name if client.refs.exists(repository, name) else start or "HEAD")
                 read_oids[path] = blob_oid(client.commits.entry(repository, path, at))
-                return client.blobs.get(repository, read_oids[path]).data
+                return client.blobs.get(repository, read_oids[path], lfs=True).data
 
-            return send(_actions(new_contents(files, read), read_oids))
+            actions = _actions(new_contents(files, read), read_oids)
+            return send(in_work_tree_encoding(client, repository, name, start, actions))
 
         try:
             try:

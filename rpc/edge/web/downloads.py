@@ -18,7 +18,6 @@ from urllib.parse import quote_from_bytes
 
 from aiohttp import web
 
-from quorepo.cluster.state.machine.lookups.lfs import lfs_totals
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.http.byte_ranges import content_range, requested_range
 from quorepo.rpc.edge.http.checked_files import (
@@ -231,13 +230,7 @@ class Downloads:
         kind, words = asked[2].decode(), f"{page.path.rpartition('/')[2]}-".encode()
         words += re.sub(rb"^refs/(heads|tags)/", b"", asked[1])
         name = _file_name(words)
-        # A mirror may have pointers and none of their files.
-        totals = await self.reads.states.in_group(
-            view.group, lambda db: lfs_totals(db, view.repository_id)
-        )
-        with_lfs = _wants_lfs(page) and (
-            totals.files > 0 or self.reads.sources.is_partial(view.path)
-        )
+        with_lfs = _wants_lfs(page)
         refs = view.row.counter if await self._may_name_refs(page, commit) else None
         tag = hashlib.sha256(repr((commit, kind, name, with_lfs, refs)).encode()).hexdigest()[:40]
         headers = {"ETag": f'W/"{tag}"'}  # weak: another zlib packs the same files differently

@@ -90,7 +90,7 @@ def content_services(
             guard=access.guard,
             history=content.history,
             lfs_files=lfs.files,
-            states=replica.states,
+            reads=replica.reads,
             views=content.views,
             api=config.api,
         ),

@@ -396,12 +396,13 @@ class Operations:
         operation: Operation,
         reserve_bytes: int,
         caller: Identity,
+        own_urls: Callable[[], Awaitable[Sequence[str]]],
         keeps: bytes | None = None,
     ) -> OperationResult | Conflicts:
         """Builds the objects of a commit, merge or tag, in a worker unless they are small. Only a
         worker's job needs a slot.
 
-        `keeps`: see `RunOperation`.
+        `own_urls`, `keeps`: see `RunOperation`.
         """
         self._push_slots.check_open()
         self._transactions.backlog.check()
@@ -418,6 +419,7 @@ class Operations:
                 )
                 job.reserve_bytes = reserve_bytes
                 job.keeps = keeps
+                job.own_urls = await own_urls()
                 job.file_rules = self._file_rules(view)
                 if signs:
                     job.signer = await keys.signer(view, caller_name(caller), _copied(operation))

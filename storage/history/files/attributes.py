@@ -12,9 +12,9 @@ import re
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from quorepo.storage.git.objects.tree_modes import FOLDER, REGULAR
+from quorepo.storage.git.objects.tree_modes import FILE, FOLDER, REGULAR
 from quorepo.storage.history.files.wildmatch import compile_wildcards
-from quorepo.storage.history.history_source import History
+from quorepo.storage.history.history_source import History, Tree
 
 # By name: True for `text`, False for `-text`, the value of `text=auto`, None for `!text`.
 Values = Mapping[bytes, bool | bytes | None]
@@ -75,6 +75,29 @@ class _File:
 _Folder = tuple[bytes | None, tuple[tuple[int, _File], ...]]
 
 
+class _GivenFiles:
+    """Stands in for the `History` of a tree that has only some files. Ids are paths."""
+
+    def __init__(self, files: Mapping[bytes, bytes]) -> None:
+        self.blob = files.__getitem__
+        self._trees: dict[bytes | None, dict[bytes, tuple[int, bytes]]] = {}
+        for path in files:
+            mode = FILE
+            while path:
+                folder, _, name = path.rpartition(b"/")
+                self._trees.setdefault(folder, {})[name] = mode, path
+                mode, path = FOLDER, folder
+
+    def tree(self, oid: bytes | None) -> Tree:
+        return self._trees.get(oid, {})
+
+    def size(self, oid: bytes) -> int:
+        return len(self.blob(oid))
+
+    def spend(self, steps: float) -> None:
+        """Counts nothing, because only a node has budgets."""
+
+
 class Attributes:
     """Looks up the git attributes of paths in a tree. It reads only the folders on those paths.
 
@@ -83,7 +106,7 @@ class Attributes:
 
     def __init__(
         self,
-        history: History,
+        history: History | _GivenFiles,
         tree: bytes,
         *,
         skips_bom: bool = True,
@@ -106,6 +129,11 @@ class Attributes:
         self._matched: list[_Rule] = []
         self._values: Values = {}
         self._folders: dict[bytes, _Folder] = {b"": (tree, ((0, root),) if root else ())}
+
+    @classmethod
+    def of_files(cls, files: Mapping[bytes, bytes]) -> Attributes:
+        """Returns the lookup for the contents of `.gitattributes` files, given by their paths."""
+        return cls(_GivenFiles(files), b"")
 
     def of(self, path: bytes, *, is_of_folder: bool = False) -> Values:
         """Returns the attributes of a path, which need not exist. Raises TooMuchWork."""

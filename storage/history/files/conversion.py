@@ -75,11 +75,15 @@ class Conversion:
             content = _OWN_IDENT.sub(b"$Id: %b $" % oid.hex().encode(), content)
         if self.wants_crlf and not (self.is_auto and (b"\r" in content or _looks_binary(content))):
             content = content.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
-        if content and self.encoding and (codec := self.codec):
-            mark = "\ufeff" if _WITH_BOM.fullmatch(self.encoding) else ""
+        if content and self.encoding and self.codec:
             with contextlib.suppress(ValueError):
-                content = (mark + content.decode()).encode(codec)
+                content = self.encoded(content.decode())
         return content
+
+    def encoded(self, text: str) -> bytes:
+        """Returns text in the work tree's encoding. Raises ValueError if that lacks a character."""
+        mark = "\ufeff" if _WITH_BOM.fullmatch(self.encoding) else ""
+        return (mark + text).encode(self.codec or "utf-8")
 
     def to_repository(self, content: bytes, before: bytes) -> bytes:
         """Converts a file as `git add` does. `before` is the file's previous blob.

@@ -201,9 +201,9 @@ async def test_an_edit_matches_once_and_keeps_a_newer_change(client, app, monkey
         assert client.blobs.file(app, "dos").data == b"\xe4\r\na\r\nc\r\nd\r\nb\r\n"
         get = client.blobs.get
 
-        def overtaken(*arguments):
+        def overtaken(*arguments, **options):
             write(client, app, dos=b"newer")
-            return get(*arguments)
+            return get(*arguments, **options)
 
         with monkeypatch.context() as patched:
             patched.setattr(client.blobs, "get", overtaken)

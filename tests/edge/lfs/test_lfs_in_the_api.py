@@ -67,7 +67,6 @@ def test_files_are_listed_in_pages_and_counted(api, client, endpoint, store, pat
     assert [(file["oid_sha256"], file["size"]) for file in shown] == expected
     info = json.loads(run("repo", "info", path, "-o", "json").stdout)
     assert (info["lfs_file_count"], info["lfs_bytes"]) == (3, 6)
-    assert "lacks the 3 LFS files" in run("repo", "bundle", path, str(tmp_path / "b")).stderr
 
     with (
         quorepo.Client(endpoint, token=add_user(api, "read", path).token) as reader,
@@ -162,7 +161,8 @@ def test_a_commit_with_attributes_stores_files_and_pointers(client, store, path,
 
 def test_a_commit_stores_no_file_unasked_against_a_rule_or_for_another_server(client, store, path):
     store({})
-    assert "no pointer" in commit(client, path, {"a.bin": b"a"}).warnings[0]
+    with pytest.raises(errors.ApiError, match="set apply_attributes"):
+        commit(client, path, {"a.bin": b"a"})
     client.rules.set(path, "main", max_repository_bytes=100_000)
     with pytest.raises(errors.LimitExceeded, match="with this LFS file"):
         commit(client, path, {"a.bin": LARGE}, apply_attributes=True)

@@ -432,7 +432,7 @@ def test_a_cache_that_becomes_a_complete_folder_gets_its_lfs_files(api, old, cac
 
 def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint, team, tmp_path):
     cache()
-    files = b"old", b"new", b"raw", b"packed"
+    files = b"old", b"new", b"raw", b"packed", b"read"
     sent, lfs = serve_lfs(old, *files), Lfs(api.under_test.address, old.path)
     for content in b"old", b"new":
         advance(old, files={"a.bin": pointer(content)})
@@ -445,7 +445,11 @@ def test_lfs_files_come_when_they_are_asked_for(api, old, cache, work, endpoint,
         body = lfs.ask("GET", f"/{old.path}.git/{target}", headers=lfs.headers).body
         assert (content in body, b"sha256:" in body) == (True, False), body[:500]
     assert [each for each in sent if each != b"old"] == [b"new", b"raw", b"packed"]
-    bundle = "repo", "bundle", old.path, str(tmp_path / "bundle")
+    advance(old, files={"a.bin": pointer(b"read")})
+    work.git("fetch", old.here, "main")
+    read = cli_runner(tmp_path, endpoint)("file", "get", old.path, "a.bin", QUOREPO_TOKEN=TOKEN)
+    assert read.stdout == "read"
+    bundle = "repo", "bundle", old.path, str(tmp_path / "bundle"), "--no-lfs"
     for command in bundle, ("mirror", "remove", f"{team}/"), ("mirror", "remove", old.path):
         done = cli_runner(tmp_path, endpoint)(*command, QUOREPO_TOKEN=TOKEN)
         assert "LFS files that nobody fetched" in done.stderr

@@ -29,7 +29,7 @@ def test_a_tree_with_odd_modes_keeps_its_id_until_a_write_changes_it(tmp_path):
 
     def written(content):
         actions = [Action("write", b"a", content=content)]
-        return edit(objects, odd, actions, converts=False, own_urls=())[0]
+        return edit(objects, odd, actions, converts=False)[0]
 
     assert written(b"old") == odd
     assert objects.get(written(b"new"))[1] == tree(("100644", b"a", new), ("100644", b"b", old))

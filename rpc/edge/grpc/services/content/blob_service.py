@@ -22,10 +22,11 @@ from quorepo.rpc.edge.grpc.services.common.read_messages import (
 from quorepo.rpc.edge.grpc.services.common.views import Views
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.archives import download_lfs_files
 from quorepo.rpc.edge.reads.blob_chunks import BlobChunks
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reads.states import States
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import queries
 from quorepo.storage.history.archives.archive_lfs import damaged_lfs_file
@@ -52,7 +53,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         guard: Guard,
         history: HistoryReads,
         lfs_files: LfsFiles,
-        states: States,
+        reads: Reads,
         views: Views,
         api: ApiSection,
     ) -> None:
@@ -60,7 +61,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self._guard = guard
         self._history = history
         self._lfs_files = lfs_files
-        self._states = states
+        self._reads = reads
+        self._states = reads.states
         self._views = views
         self._api = api
 
@@ -109,6 +111,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             if pointer is None:
                 chunks = self._blob_chunks.of(view, oid, size)
             elif pointer.size:
+                await download_lfs_files(self._reads, view, {pointer.oid: pointer.size})
                 file = await stack.enter_async_context(self._lfs_files.open_in(view, pointer.oid))
                 size, chunks = file.size, file.pieces()
             else:  # git-lfs uploads no empty file

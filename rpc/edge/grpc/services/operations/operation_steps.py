@@ -233,10 +233,10 @@ class OperationSteps:
         """
         if view.foreign:
             await self._disk.await_space()
-        if isinstance(operation, CommitFiles) and operation.apply_attributes:
-            operation.own_urls = await self._lfs_checker.own_urls()
         reserve_bytes = self._disk.reserve_bytes
-        made = await self._operations.make(view, ref, operation, reserve_bytes, caller(), keeps)
+        made = await self._operations.make(
+            view, ref, operation, reserve_bytes, caller(), self._lfs_checker.own_urls, keeps
+        )
         if isinstance(made, merging.Conflicts):
             assert isinstance(operation, merging.Merge | merging.Pick | merging.Rebase)
             raise MergeConflicted(conflict_message(made, operation.ours))
