@@ -142,6 +142,7 @@ class RepositoryRow:
     purge_ms: int | None = None  # of a tombstone: from then on it can't be taken back
     deleted_path: str | None = None  # of a tombstone: the path that named it
     forked_from: str | None = None  # repository id of a fork's source
+    head_open: int = 0  # 1: the first branches that are created decide `head`
     is_undecided: bool = False  # it is empty, and its first push may choose another format
 
     @property

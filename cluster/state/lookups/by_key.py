@@ -35,7 +35,8 @@ LIVE = "EXISTS (SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_m
 
 REPOSITORY_COLUMNS = (
     "repository_id, incarnation, counter, object_format, head, prune_epoch, checksum, created_ms,"
-    " deleted_ms, detached_head, description, read_only, purge_ms, deleted_path, forked_from"
+    " deleted_ms, detached_head, description, read_only, purge_ms, deleted_path, forked_from,"
+    " head_open"
 )
 
 

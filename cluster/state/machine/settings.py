@@ -65,6 +65,9 @@ def _refuse_head(command: log_pb2.SetHead, repository: Repository) -> log_pb2.Re
             f" the repository is at {repository.prune_epoch}",
         )
 
+    if command.HasField("judged_counter") and command.judged_counter != repository.counter:
+        return rejection(log_pb2.REJECTION_REASON_REVERIFY, "the refs changed after the check")
+
     if problem := _target_problem(command, repository):
         return rejection(log_pb2.REJECTION_REASON_INVALID, problem)
 

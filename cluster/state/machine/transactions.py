@@ -2,7 +2,8 @@
 
 Refusals of the whole transaction, in this order: the repository is unknown (and not to be
 created), it is deleted, it is there (and must be created), it is read-only, its objects were
-verified under another prune epoch, an object format does not fit, the command contradicts itself.
+verified under another prune epoch, its refs were checked for another default branch, an object
+format does not fit, the command contradicts itself.
 After that each ref has its own verdict (machine/refs.py). When no ref succeeded, nothing happens at
 all: no pack is added, the revision stays, no repository comes into being.
 
@@ -110,7 +111,7 @@ def _transact(
         repositories.decide_format(context, repository)
     else:  # deleting refs that do not exist decides nothing
         repository = existing
-    repository = _change(context, repository, changes, packs)
+    repository = _change(context, _with_head(repository, command, changes), changes, packs)
 
     revision = repositories.revision_of(repository)
     result = _result(revision, results, created=existing is None, answer=command.answer)
@@ -174,6 +175,11 @@ def _refuse(
             f" the repository is at {repository.prune_epoch}",
         )
 
+    if not repository.head_open and command.judged_head not in (b"", repository.head):
+        return rejection(
+            log_pb2.REJECTION_REASON_REVERIFY, "the default branch changed after the check"
+        )
+
     object_format = object_format_of(repository.object_format)
     if object_format is None:
         return rejection(
@@ -195,6 +201,7 @@ def _command_problem(command: log_pb2.Transaction, shared: SharedPacks) -> str |
         or pack_problem(command.packs_added, inline=True)
         or shared.problem
         or repositories.head_problem(command.head)
+        or repositories.head_problem(command.judged_head)
     )
     if problem:
         return problem
@@ -253,9 +260,7 @@ def _change(
     effect = [b"%d" % len(changes)]
     for change in changes:
         effect += [change.name, change.old_oid or b"", change.new_oid or b""]
-    return repositories.advance(
-        context, _with_head(repository, changes), "update", [*effect, *added]
-    )
+    return repositories.advance(context, repository, "update", [*effect, *added])
 
 
 def _write_refs(
@@ -275,7 +280,9 @@ def _write_refs(
             context.batch.insert("ref_changes", row)
 
 
-def _with_head(repository: Repository, changes: Sequence[RefChange]) -> Repository:
+def _with_head(
+    repository: Repository, command: log_pb2.Transaction, changes: Sequence[RefChange]
+) -> Repository:
     """Decides HEAD if that is still open and the transaction creates branches."""
     if not repository.head_open:
         return repository
@@ -286,7 +293,8 @@ def _with_head(repository: Repository, changes: Sequence[RefChange]) -> Reposito
     ]
     if not branches:
         return repository
-    return dataclasses.replace(repository, head=first_head(branches), head_open=False)
+    head = command.judged_head or first_head(branches)
+    return dataclasses.replace(repository, head=head, head_open=False)
 
 
 def first_head(branches: Sequence[bytes]) -> bytes:

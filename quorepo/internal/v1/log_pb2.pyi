@@ -704,6 +704,7 @@ class SetHead(_message.Message):
     EXPECTED_BRANCH_FIELD_NUMBER: _builtins.int
     EXPECTED_DETACHED_OID_FIELD_NUMBER: _builtins.int
     KEEPS_FORMER_FIELD_NUMBER: _builtins.int
+    JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     branch: _builtins.bytes
     """full name; empty: detached"""
@@ -716,6 +717,8 @@ class SetHead(_message.Message):
     expected_detached_oid: _builtins.bytes
     keeps_former: _builtins.bool
     """level 9: the history keeps the branch that HEAD had"""
+    judged_counter: _builtins.int
+    """Level 18: rules allowed the change at this revision counter. At another counter: REVERIFY."""
     def __init__(
         self,
         *,
@@ -727,12 +730,15 @@ class SetHead(_message.Message):
         expected_branch: _builtins.bytes = ...,
         expected_detached_oid: _builtins.bytes = ...,
         keeps_former: _builtins.bool = ...,
+        judged_counter: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "judged_counter", b"judged_counter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_old", b"any_old", "branch", b"branch", "detached_oid", b"detached_oid", "expected_branch", b"expected_branch", "expected_detached_oid", b"expected_detached_oid", "keeps_former", b"keeps_former", "prune_epoch", b"prune_epoch", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "any_old", b"any_old", "branch", b"branch", "detached_oid", b"detached_oid", "expected_branch", b"expected_branch", "expected_detached_oid", b"expected_detached_oid", "judged_counter", b"judged_counter", "keeps_former", b"keeps_former", "prune_epoch", b"prune_epoch", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
+    _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__judged_counter) -> _WhichOneofReturnType__judged_counter | None: ...
 
 Global___SetHead: _TypeAlias = SetHead  # noqa: Y015
 
@@ -865,6 +871,7 @@ class Transaction(_message.Message):
     HEAD_FIELD_NUMBER: _builtins.int
     VERIFIED_CHECKSUM_FIELD_NUMBER: _builtins.int
     LANDING_FIELD_NUMBER: _builtins.int
+    JUDGED_HEAD_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     create_if_missing: _builtins.bool
     """Push-to-create: the repository comes into being when at least one ref is set."""
@@ -887,6 +894,10 @@ class Transaction(_message.Message):
     verified_checksum: _builtins.bytes
     """The repository's rolling checksum at `verified_revision`, as the proposer's node has it. A replica with a
     different checksum reports that; the result is the same.
+    """
+    judged_head: _builtins.bytes
+    """Level 18: the branch that rules took for the default one. A HEAD that follows the branches goes there, even if
+    that ref fails. If HEAD already has another branch: REVERIFY.
     """
     @_builtins.property
     def ref_updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefUpdate]: ...
@@ -915,10 +926,11 @@ class Transaction(_message.Message):
         head: _builtins.bytes = ...,
         verified_checksum: _builtins.bytes = ...,
         landing: Global___Landing | None = ...,
+        judged_head: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["landing", b"landing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "atomic", b"atomic", "create_if_missing", b"create_if_missing", "head", b"head", "landing", b"landing", "must_create", b"must_create", "object_format", b"object_format", "packs_added", b"packs_added", "prune_epoch", b"prune_epoch", "push_options", b"push_options", "ref_updates", b"ref_updates", "repository_id", b"repository_id", "verified_checksum", b"verified_checksum", "verified_revision", b"verified_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "atomic", b"atomic", "create_if_missing", b"create_if_missing", "head", b"head", "judged_head", b"judged_head", "landing", b"landing", "must_create", b"must_create", "object_format", b"object_format", "packs_added", b"packs_added", "prune_epoch", b"prune_epoch", "push_options", b"push_options", "ref_updates", b"ref_updates", "repository_id", b"repository_id", "verified_checksum", b"verified_checksum", "verified_revision", b"verified_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

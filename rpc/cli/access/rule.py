@@ -101,7 +101,7 @@ def rule() -> None:
 
     \b
     Example:
-      quorepo access rule set team/ main --no-force
+      quorepo access rule set team/ :default --no-force
     """
 
 
@@ -112,8 +112,8 @@ def rule() -> None:
 @click.option(
     "--replace",
     is_flag=True,
-    help="Drop the existing rule's options that you omit, and accept a pattern that looks like "
-    "another tool's syntax.",
+    help="Drop the existing rule's options that you omit, and accept a pattern that looks "
+    "mistaken.",
 )
 @request_id_option
 @common_options
@@ -128,17 +128,17 @@ def set_(
     """Sets a rule for the refs that match a pattern.
 
     To change the rule with the same path and pattern, repeat all its options, or give --replace.
-    A short pattern matches branches and tags.
+    A short pattern matches branches and tags, and :default each repository's default branch.
     The number of matching refs is printed to standard error. Admins of narrower paths than yours
     cannot change a rule with a size, a quota, a ban or protected files.
 
     \b
     Examples:
-      quorepo access rule set team/app main --no-force --pusher @maintainers
+      quorepo access rule set team/ :default --no-force --pusher @maintainers
       quorepo access rule set team/ 'refs/tags/*' --no-force
       quorepo access rule set agents/ '*' --protect-file /.github/ --file-editor platform
       quorepo access rule set / '*' --max-file-bytes 10000000
-      quorepo access rule set agents/ '*' --max-total-bytes 50GB --max-repositories 1000
+      quorepo access rule set team/ '*' --max-total-bytes 50GB --max-repositories 1000
       quorepo access rule set tenants/ '*' --no-callbacks --no-webhooks --no-mirrors
     """
     from quorepo.errors import ApiError

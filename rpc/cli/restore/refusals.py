@@ -19,8 +19,8 @@ from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.output import text
 from quorepo.rpc.cli.restore.live_access import LiveAccess
 from quorepo.rpc.cli.restore.repository_plan import Plan
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns
-from quorepo.rpc.edge.access.rule_fields import Trait, fields_with, has_trait
+from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH, compile_patterns, refs_of_rule
+from quorepo.rpc.edge.access.rule_fields import Trait, fields_with, has_trait, keeps_default_branch
 from quorepo.rpc.edge.request.rights import ALLOWED, ANYONE, Role
 from quorepo.storage.errors import RENAMED_TO
 from quorepo.storage.limits import StorageLimits
@@ -162,7 +162,7 @@ class Refusals:
         return self._rules[path]
 
     def _check_refs(self, plan: Plan, rule: Rule) -> None:
-        changes = [change for change in plan.changes if _matches(rule, change.name)]
+        changes = [change for change in plan.changes if _matches(plan, rule, change.name)]
         if not changes:
             return
 
@@ -222,13 +222,28 @@ class Refusals:
             return
 
         leaves = plan.live.head if plan.live else former.row.head
-        if _matches(rule, _HEAD) or _matches(rule, leaves):
+        if _matches(plan, rule, _HEAD) or _matches(plan, rule, leaves):
             self._check_pushers(plan, rule, _HEAD)
             checks_commits = has_trait(rule, Trait.CHECKS_ANCESTRY | Trait.CHECKS_COMMITS)
             if former.detached_head and checks_commits:
                 raise _prohibited(plan, rule, _HEAD, "detaching")
             if rule.protected_files:
                 plan.cautions.append(f"not checked: for HEAD, protected_files of {_name(rule)}")
+        if rule.ref_pattern == DEFAULT_BRANCH and plan.live:
+            self._check_switch(plan, rule, plan.live.head)
+
+    def _check_switch(self, plan: Plan, rule: Rule, leaves: bytes) -> None:
+        """Checks a switch of the default branch, which follows the restore of the refs."""
+        former, owner = plan.former, rule.set_from or rule.path
+        refs = former.refs()
+        has_old = not leaves or leaves in refs
+        has_new = bool(former.detached_head) or former.head in refs
+        is_kept = keeps_default_branch(rule, has_old=has_old, has_new=has_new)
+        if is_kept and self.live.roles_on(owner) is None:
+            raise Failure(
+                f"ref 'HEAD': another default branch prohibited by {_name(rule)}",
+                next_step=f"repeat the command as an admin of {owner!r}",
+            )
 
     def _check_quotas(self, plan: Plan, rules: list[Rule]) -> None:
         quotas = [rule for rule in rules if has_trait(rule, Trait.QUOTA)]
@@ -259,8 +274,10 @@ def _caution_of_many_refs(plan: Plan) -> None:
         )
 
 
-def _matches(rule: Rule, ref: bytes) -> bool:
-    return bool(compile_patterns(rule.ref_pattern, with_tags=True).match(ref))
+def _matches(plan: Plan, rule: Rule, ref: bytes) -> bool:
+    """Whether a rule covers a ref while the plan sets it, which is before HEAD moves."""
+    default_branch = plan.live.head if plan.live else plan.former.row.head
+    return bool(refs_of_rule(rule.ref_pattern, default_branch).match(ref))
 
 
 def _name(rule: Rule) -> str:

@@ -12,7 +12,7 @@ from quorepo.cluster.peer.certificates import read_private
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.rpc.common.public_keys import openpgp_block, openssh_line
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.edge.access.ref_rules import signs_commits
+from quorepo.rpc.edge.access.ref_rules import judged_head, signs_commits
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
@@ -117,7 +117,8 @@ class CommitKeys:
         """Returns whether a rule requires the server to sign the commits that it makes for a
         ref.
         """
-        return signs_commits(self.directory, Resource(view.path, view.repository_id), ref)
+        resource = Resource(view.path, view.repository_id)
+        return signs_commits(self.directory, resource, ref, judged_head(view.row, [ref]))
 
     async def signer(self, view: RepositoryView, caller: str, copied: list[ListSigners]) -> Signer:
         """Returns what a worker needs to sign commits as the server: the private key, and the

@@ -12,6 +12,11 @@ from quorepo.rpc.edge.access.foreign_patterns import translated
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.protocol.refnames import check_ref_name
 
+# A rule's pattern for each repository's default branch. No ref name has a colon, so older nodes
+# refuse it, and no older rule has it. A shell leaves it alone.
+DEFAULT_BRANCH = ":default"
+DEFAULT_BRANCH_LEVEL = 18  # of such a rule, `Transaction.judged_head` and `SetHead.judged_counter`
+
 _PATTERN_BYTES_MAX = 255
 _PATTERNS_MAX = 100
 _WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
@@ -25,6 +30,24 @@ def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
     globs = [glob for pattern in patterns for glob in globs_of(pattern, with_tags)]
     either = "|".join(fnmatch.translate(glob.encode().decode("latin-1")) for glob in globs)
     return re.compile((either or "(?!)").encode("latin-1"))
+
+
+def refs_of_rule(pattern: str, default_branch: bytes | None) -> re.Pattern[bytes]:
+    """Returns the regex for the full ref names that a rule covers in one repository.
+
+    `default_branch` is a full name, or empty if there is none. None means that it is unknown, and
+    then any branch may be the default one.
+    """
+    if pattern != DEFAULT_BRANCH:
+        return compile_patterns(pattern, with_tags=True)
+    if default_branch is None:
+        return compile_patterns("HEAD", "heads/*", with_tags=False)
+    return re.compile(rb"(HEAD|%b)\Z" % re.escape(default_branch or b"HEAD"))
+
+
+def checked_rule_pattern(pattern: str) -> str:
+    """Validates a rule's pattern, and returns it unchanged. Raises as `checked_pattern`."""
+    return pattern if pattern == DEFAULT_BRANCH else checked_pattern(pattern)
 
 
 def checked_pattern(pattern: str) -> str:

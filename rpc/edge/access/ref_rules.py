@@ -12,11 +12,20 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from quorepo.cluster.state.machine.lookups import access
+from quorepo.cluster.state.machine.repositories import DEFAULT_HEAD, head_problem
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR, RULE
+from quorepo.cluster.state.machine.transactions import first_head
+from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.rpc.edge.access.grants import may, subjects_of
 from quorepo.rpc.edge.access.mirror_records import PULL, decoded
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, prefixes_of
+from quorepo.rpc.edge.access.ref_patterns import (
+    DEFAULT_BRANCH,
+    compile_patterns,
+    is_literal,
+    prefixes_of,
+    refs_of_rule,
+)
 from quorepo.rpc.edge.access.rule_fields import RESTRICTIONS, Trait, fields_with, has_trait
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ANYONE, Identity, Resource
@@ -54,6 +63,7 @@ class RefRule:
     shown_pushers: str = ""  # for refusals; empty if the caller may not see them
     shown_editors: str = ""  # likewise
     set_from: str = ""  # the folder or repository whose admins may change a stored rule
+    default_branch: bytes | None = None  # see `with_default_branch`
 
     def satisfies(self, other: RefRule) -> bool:
         """Returns whether this rule requires signed commits at least as strictly as `other`, so
@@ -67,6 +77,11 @@ class RefRule:
     def matches(self, ref: bytes) -> bool:
         """Returns whether the rule holds for this full ref name."""
         return (self.refs.match(ref) is None) == self.is_inverted
+
+    @property
+    def follows_default(self) -> bool:
+        """Whether the rule is for the repository's default branch, whichever that is."""
+        return self.pattern == DEFAULT_BRANCH
 
     @property
     def protects(self) -> bool:
@@ -102,11 +117,15 @@ class RefRule:
         """The literal prefixes of the rule's ref pattern: every ref that matches begins with one of
         them.
         """
+        if self.follows_default:
+            return [self.default_branch or b"refs/heads/"]
         return prefixes_of(self.pattern) if self.pattern else [b""]
 
     @property
     def literal_names(self) -> list[bytes]:
         """The refs that the rule names, if its pattern has no wildcard."""
+        if self.follows_default:
+            return [self.default_branch] if self.default_branch else []
         return prefixes_of(self.pattern) if self.pattern and is_literal(self.pattern) else []
 
     @property
@@ -114,21 +133,49 @@ class RefRule:
         """Whether the rule's ref pattern can match a branch or a tag."""
         return bool(self.pattern) and any(
             start.startswith(kind) or kind.startswith(start)
-            for start in prefixes_of(self.pattern)
+            for start in self.starts
             for kind in (b"refs/heads/", b"refs/tags/")
         )
 
 
-def signs_commits(directory: Directory, resource: Resource, ref: bytes) -> bool:
-    """Returns whether a rule requires the server to sign the commits that it makes for a ref."""
-    return directory.is_in_use and any(
-        refs.match(ref) for refs in directory.remembered(_signed_refs, directory, resource)
+def with_default_branch(rules: Iterable[RefRule], branch: bytes) -> tuple[RefRule, ...]:
+    """Returns the rules as they apply in a repository with this default branch (empty: none).
+
+    Without this step, a rule for the default branch matches all branches.
+    """
+    return tuple(
+        dataclasses.replace(rule, refs=refs_of_rule(rule.pattern, branch), default_branch=branch)
+        if rule.follows_default
+        else rule
+        for rule in rules
     )
 
 
-def _signed_refs(directory: Directory, resource: Resource) -> list[re.Pattern[bytes]]:
+def judged_head(row: RepositoryRow | None, created: Iterable[bytes] = ()) -> bytes:
+    """Returns the branch that rules take for a repository's default one, in a change that may
+    create the refs `created`. `row` is None if the change creates the repository.
+
+    A detached HEAD keeps its last branch.
+    """
+    if row is not None and not row.head_open:
+        return row.head
+    branches = [name for name in created if not head_problem(name)]
+    return first_head(branches) if branches else DEFAULT_HEAD
+
+
+def signs_commits(
+    directory: Directory, resource: Resource, ref: bytes, default_branch: bytes
+) -> bool:
+    """Returns whether a rule requires the server to sign the commits that it makes for a ref."""
+    return directory.is_in_use and any(
+        refs_of_rule(pattern, default_branch).match(ref)
+        for pattern in directory.remembered(_signed_patterns, directory, resource)
+    )
+
+
+def _signed_patterns(directory: Directory, resource: Resource) -> list[str]:
     return [
-        compile_patterns(row.name, with_tags=True)
+        row.name
         for row in directory.rows(access.policies_on, RULE, resource.scopes)
         if rule_pb2.Rule.FromString(row.record).sign_commits
     ]
@@ -306,7 +353,7 @@ def _stored(
         rules.append(
             RefRule(
                 f"rule {row.name!r} on {path!r}",
-                compile_patterns(row.name, with_tags=True),
+                refs_of_rule(row.name, None),
                 row.scope,
                 row.name,
                 may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),

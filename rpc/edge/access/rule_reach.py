@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.ref_patterns import compile_patterns, prefixes_of
+from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH, prefixes_of, refs_of_rule
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.rights import Resource
 
@@ -21,7 +21,7 @@ def count_matches(
     states: States, resource: Resource, pattern: str, hidden: tuple[bytes, ...]
 ) -> tuple[int, bool]:
     """Returns how many refs match the pattern, and whether the count ran out of time. Blocks."""
-    refs = compile_patterns(pattern, with_tags=True)
+    refs = refs_of_rule(pattern, None)
     count, ends = 0, time.monotonic() + _COUNTING_S
     with (
         contextlib.closing(
@@ -54,6 +54,10 @@ def _pages(storage: StateReader, repository_id: str, pattern: str) -> Iterator[l
     """
     if pattern == "HEAD":  # it is no row of the refs
         yield [b"HEAD"]
+        return
+    if pattern == DEFAULT_BRANCH:
+        row = storage.repository(repository_id)
+        yield [row.head] if row and storage.ref(repository_id, row.head) else []
         return
     for start in prefixes_of(pattern):
         after = b""

@@ -13,7 +13,7 @@ import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from quorepo.cluster.state.machine.lookups.locks import uses_lfs
-from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.access.ref_rules import judged_head, rules_for, with_default_branch
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles, caller
 from quorepo.rpc.edge.reads.directory import Directory
@@ -116,6 +116,7 @@ class CommittedFiles:
     async def _check_rules(self, view: RepositoryView, ref: bytes, made: OperationResult) -> None:
         await self.directory.confirm()  # a rule that was lifted a moment ago must not refuse
         rules = rules_for(self.directory, caller(), Resource(view.path, view.repository_id))
+        rules = with_default_branch(rules, judged_head(view.row, [ref]))
         checks = self.rule_checker.begin(rules, [RefChange(ref, made.oid, view.refs.get(ref))])
         checks.without_objects()
         packs = [pack_addition(made.pack)] if made.pack else []

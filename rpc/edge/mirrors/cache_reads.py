@@ -451,11 +451,11 @@ class CacheRead:
         if mirror.record.refs:
             return [b""]
         rules = rules_for(self._caches.folders.directory, ANONYMOUS, mirror.resource)
-        ruled = [r.pattern for r in rules if r.pattern and not r.matches(BY_ID + b"0/0")]
+        ruled = [r for r in rules if r.pattern and not r.matches(BY_ID + b"0/0")]
         # Several wants are mostly those of a clone whose listing went to another node.
         return [
             *(BRANCHES_AND_TAGS if count > 1 else ()),
-            *(s for p in ruled for s in prefixes_of(p)),
+            *(start for rule in ruled for start in rule.starts),
         ]
 
     async def _unknown(self, wants: set[bytes]) -> set[bytes]:

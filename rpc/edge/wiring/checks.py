@@ -9,7 +9,7 @@ from quorepo.rpc.edge.access.commit_keys import CommitKeys, ServerKeys
 from quorepo.rpc.edge.access.minting import Minter
 from quorepo.rpc.edge.access.restrictions import Restrictions
 from quorepo.rpc.edge.config_watch import FsckRules
-from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
+from quorepo.rpc.edge.grpc.services.common.folder_targets import FolderTargets
 from quorepo.rpc.edge.integrations import Integrations
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
 from quorepo.rpc.edge.paths.review import PathReviews

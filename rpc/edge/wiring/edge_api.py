@@ -213,6 +213,7 @@ def _access_services(
             access_calls=access_calls,
             core=base.core,
             directory=replica.directory,
+            folder_targets=policy.folder_targets,
             guard=access.guard,
             issuer_keys=external.issuer_keys,
             minter=policy.minter,

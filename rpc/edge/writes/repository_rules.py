@@ -15,9 +15,16 @@ from quorepo.cluster.state.machine.schema.policy_kinds import CALLBACK, RULE
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.path_limits import rule_at
-from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for, who_can_edit, who_can_push
+from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH_LEVEL
+from quorepo.rpc.edge.access.ref_rules import (
+    RefRule,
+    rules_for,
+    who_can_edit,
+    who_can_push,
+    with_default_branch,
+)
 from quorepo.rpc.edge.access.restrictions import Restrictions, Transfer
-from quorepo.rpc.edge.access.rule_fields import Trait, restricts_refs_equally
+from quorepo.rpc.edge.access.rule_fields import Trait, keeps_default_branch, restricts_refs_equally
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
@@ -79,10 +86,7 @@ class RepositoryRules:
             may_switch = rule.may_push and rule.may_edit  # another branch has other files
             if may_switch and may_point:
                 continue
-            if command.any_old:
-                command.any_old = False
-                command.expected_detached_oid = view.row.detached_head or b""
-                command.expected_branch = b"" if view.row.detached_head else view.row.head
+            _pin_head(view, command)
             if applies(rule):
                 self.metrics.rule_refusals.labels("head").inc()
                 what = "detaching" if may_switch else "update by this user"
@@ -90,6 +94,31 @@ class RepositoryRules:
                 if rule.may_push and not rule.may_edit:
                     who = who_can_edit(rule)
                 raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}{who}"})
+
+        for rule in rules:
+            if rule.follows_default and not self._may_lift(ctx.identity, resource, rule):
+                self._check_switch(view, command, rule)
+
+    def _may_lift(self, identity: Identity, resource: Resource, rule: RefRule) -> bool:
+        """Whether the caller could remove a stored rule. A mirror obeys its source, so it never
+        counts as its owner here."""
+        owner = Resource(rule.set_from) if rule.set_from.endswith("/") else resource
+        return not identity.mirror and self.guard.administers(identity, owner)
+
+    def _check_switch(self, view: RepositoryView, command: log_pb2.SetHead, rule: RefRule) -> None:
+        """Raises RefsRefused if a change of HEAD would evade a rule for the default branch."""
+        _pin_head(view, command)
+        if command.branch and command.branch == command.expected_branch:
+            return
+
+        has_old = bool(view.row.detached_head) or view.head in view.refs
+        has_new = bool(command.detached_oid) or command.branch in view.refs
+        if keeps_default_branch(rule, has_old=has_old, has_new=has_new):
+            self.metrics.rule_refusals.labels("head").inc()
+            who = f"only an admin of {rule.set_from!r} can switch it, and no mirror"
+            raise RefsRefused({_HEAD: f"another default branch prohibited by {rule.name}: {who}"})
+        if rule.has(Trait.OF_REFS):  # a push could create either branch meanwhile
+            command.judged_counter = view.row.counter
 
     async def ask_about_head(
         self, origin: Origin, view: RepositoryView, change: log_pb2.SetHead
@@ -103,10 +132,7 @@ class RepositoryRules:
         callbacks = callbacks_on(self.directory, resource.scopes)
         if not callbacks:
             return
-        if change.any_old:
-            change.any_old = False
-            change.expected_branch = b"" if view.row.detached_head else view.row.head
-            change.expected_detached_oid = view.row.detached_head or b""
+        _pin_head(view, change)
         old = _head_value(change.expected_branch, change.expected_detached_oid)
         new = _head_value(change.branch, change.detached_oid)
         refs = {b"HEAD": change.detached_oid or None}
@@ -242,9 +268,10 @@ class RepositoryRules:
         """Returns the check that a fork's rules and callbacks are still those of now. A large fork
         may wait a long time for its turn."""
         identity, source = required_request().identity, Resource(view.path, view.repository_id)
+        head = checked.only.head if checked.HasField("only") else view.row.head
 
         def terms() -> object:
-            rules = self._new_rules(identity, source, new_path)
+            rules = self._new_rules(identity, view, new_path, head)
             return rules, self._callbacks_at_arrival(source, new_path, True)
 
         checked_terms = terms()
@@ -257,19 +284,20 @@ class RepositoryRules:
 
         return check
 
-    def _new_rules(self, identity: Identity, source: Resource, new_path: str) -> list[RefRule]:
-        """Returns the rules of a path that did not apply to the source's refs."""
-        rules = rules_for(self.directory, identity, Resource(new_path))
-        return [r for r in rules if r.is_minted or (r.scope and r.scope not in source.scopes)]
-
-    def _arrival_rules(
-        self, identity: Identity, source: Resource, new_path: str, is_fork: bool
+    def _new_rules(
+        self, identity: Identity, view: RepositoryView, new_path: str, head: bytes
     ) -> list[RefRule]:
-        """Returns the rules that the refs must pass on their way to a path."""
-        rules = self._new_rules(identity, source, new_path)
-        if is_fork:
-            return rules
-        return [rule for rule in rules if not self._has_equal(identity, source, rule)]
+        """Returns the rules of a path that did not apply to the refs of `view`, which arrive there
+        with the default branch `head`."""
+        scopes = Resource(view.path, view.repository_id).scopes
+        rules = rules_for(self.directory, identity, Resource(new_path))
+        return [
+            rule
+            for rule in with_default_branch(rules, head)
+            if rule.is_minted
+            or (rule.scope and rule.scope not in scopes)
+            or (rule.follows_default and head != view.row.head)
+        ]
 
     def _has_equal(self, identity: Identity, source: Resource, rule: RefRule) -> bool:
         """Whether a folder of the source has an equal rule, and the caller administers both.
@@ -314,7 +342,10 @@ class RepositoryRules:
         ctx, source = required_request(), Resource(view.path, view.repository_id)
 
         def terms() -> tuple[list[RefRule], list[Callback]]:
-            rules = self._arrival_rules(ctx.identity, source, new_path, is_fork)
+            head = only.head if only else view.row.head
+            rules = self._new_rules(ctx.identity, view, new_path, head)
+            if not is_fork:
+                rules = [rule for rule in rules if not self._has_equal(ctx.identity, source, rule)]
             callbacks = [] if is_dry_run else self._callbacks_at_arrival(source, new_path, is_fork)
             return _outside(copied, rules), _outside(copied, callbacks)
 
@@ -459,6 +490,24 @@ def _only_id(repository_id: str, refusal: Exception) -> Callable[[log_pb2.ForkRe
             raise refusal
 
     return check
+
+
+def _pin_head(view: RepositoryView, command: log_pb2.SetHead) -> None:
+    """Makes an unconditional change of HEAD depend on the value that `view` has."""
+    if command.any_old:
+        command.any_old = False
+        command.expected_branch = view.head
+        command.expected_detached_oid = view.row.detached_head or b""
+
+
+def head_command(origin: Origin, change: log_pb2.SetHead) -> log_pb2.Command:
+    """Builds the Raft command for a change of HEAD that has passed its checks."""
+    command = origin.command()
+    command.set_head.CopyFrom(change)
+    command.set_head.keeps_former = True
+    if change.HasField("judged_counter"):
+        command.level = DEFAULT_BRANCH_LEVEL
+    return command
 
 
 def _head_value(branch: bytes, detached: bytes) -> str:

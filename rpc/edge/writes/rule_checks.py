@@ -85,7 +85,7 @@ def needs_name_check(change: RefChange) -> bool:
 
     There a rule can refuse a ref that it does not match.
     """
-    return _may_create(change) or change.name.startswith(_REPLACEMENTS)
+    return may_create(change) or change.name.startswith(_REPLACEMENTS)
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -287,7 +287,7 @@ class RuleChecks:
         return {
             change.name: change
             for change in changes
-            if _may_create(change) and change.name not in refs and change.name not in self.refused
+            if may_create(change) and change.name not in refs and change.name not in self.refused
         }
 
     def _is_visible(self, name: bytes) -> bool:
@@ -548,7 +548,8 @@ def _tips_under(rules: Sequence[RefRule], refs: Mapping[bytes, bytes]) -> set[by
     return {oid for rule in rules for name, oid in refs.items() if rule.matches(name)}
 
 
-def _may_create(change: RefChange) -> bool:
+def may_create(change: RefChange) -> bool:
+    """Returns whether a change creates its ref if that does not exist."""
     return change.new is not None and (change.any_old or change.expected is None)
 
 

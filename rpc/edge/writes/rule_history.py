@@ -12,6 +12,7 @@ from sqlite3 import Connection
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.lookups import undo
 from quorepo.cluster.state.lookups.history import former_paths
+from quorepo.cluster.state.lookups.moments import former_branches
 from quorepo.cluster.state.machine.history_details import rule_versions
 from quorepo.cluster.state.machine.schema.recovery import group_cut
 from quorepo.rpc.edge.access.ref_rules import RefRule
@@ -35,15 +36,21 @@ async def restored_signed_refs(
     """
     since_ms = await states.in_group(GROUP_DIRECTORY, lambda c: _since_ms(c, view, trusted, rule))
 
+    def is_default_since(connection: Connection, name: bytes, counter: int) -> bool:
+        switches = former_branches(connection, view.repository_id, counter, view.row.counter)
+        return all(branch == name for _, branch in switches)
+
     def read(connection: Connection) -> set[bytes]:
         wanted = {(c.name, c.new) for c in changes if c.new and trusted.matches(c.name)}
         held: set[bytes] = set()
         rows = undo.changes_before(connection, view.repository_id, view.row.counter + 1, 0)
         with contextlib.closing(rows):
-            for _counter, _position, name, old, _new, time_ms, *_ in rows:
+            for counter, _position, name, old, _new, time_ms, *_ in rows:
                 if time_ms <= since_ms or len(held) == len(wanted):
                     break
                 if (name, old) in wanted:
+                    if trusted.follows_default and not is_default_since(connection, name, counter):
+                        break
                     held.add(name)
         return held
 

@@ -2,7 +2,8 @@
 quotas.
 
 Invariant: a change is proposed only under the *terms* that it was checked against. Those are the
-caller's credential and role, the rules, the callbacks, the quotas, and whether LFS is in use.
+caller's credential and role, the rules, the callbacks, the quotas, and whether LFS is in use. If a
+rule follows the default branch, that branch is a term too, and apply compares it.
 
 Checks can take long, and both the terms and the refs may change meanwhile. So the gate pins the old
 value of each ref, which apply then compares. After the checks it reads the terms again, and starts
@@ -24,7 +25,13 @@ from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.machine.transactions import first_head
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.ref_rules import RefRule, for_unreviewed, rules_for
+from quorepo.rpc.edge.access.ref_rules import (
+    RefRule,
+    for_unreviewed,
+    judged_head,
+    rules_for,
+    with_default_branch,
+)
 from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, PendingRefChange
@@ -45,6 +52,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
     RuleChecker,
     RuleChecks,
+    may_create,
     needs_name_check,
 )
 from quorepo.rpc.edge.writes.space_requests import SPACE_ADVICE, appended_bytes
@@ -88,6 +96,7 @@ class ApplicableChecks:
     callbacks: Sequence[Callback]
     uses_lfs: bool
     quotas: Sequence[Quota]
+    head: bytes  # the default branch, if a rule follows it; else empty
 
     def applies_to(self, name: bytes) -> bool:
         """Returns whether a callback or a rule applies to the ref `name`, so that its old and new
@@ -198,10 +207,13 @@ class Gate:
         ctx = proposal.origin.ctx
         return ctx is None or verdict.terms == await self._terms(ctx, proposal)
 
-    async def _terms(self, ctx: RequestContext, proposal: Proposal) -> ApplicableChecks:
+    async def _terms(
+        self, ctx: RequestContext, proposal: Proposal, head: bytes = b""
+    ) -> ApplicableChecks:
         """Returns the rules, callbacks and quotas that apply to a proposal.
 
-        Raises unless the caller has the right, now and on the repository's present path.
+        Raises unless the caller has the right, now and on the repository's present path. `head` is
+        the default branch, if that was just read.
         """
         # An import copies a history as it is, also if its source has lost files.
         is_import = bool(proposal.final_path)
@@ -225,6 +237,10 @@ class Gate:
             claims_restore=proposal.verified.target.claims_restore,
             overrides_rules=proposal.verified.target.overrides_rules,
         )
+        if head:
+            rules = with_default_branch(rules, head)
+        elif any(rule.follows_default for rule in rules):
+            return await self._terms(ctx, proposal, await self._default_branch(proposal))
         if proposal.verified.is_unreviewed:
             rules = tuple(map(for_unreviewed, rules))
         quotas = self._quotas.on(resource.path)
@@ -239,7 +255,19 @@ class Gate:
             ctx.relies_on_advertisement = False
             return await self._terms(ctx, proposal)
 
-        return ApplicableChecks(resource, rules, callbacks, uses_lfs, quotas)
+        return ApplicableChecks(resource, rules, callbacks, uses_lfs, quotas, head)
+
+    async def _default_branch(self, proposal: Proposal) -> bytes:
+        """Returns the repository's default branch, or the one that the proposal gives it."""
+        reservation, states = proposal.reservation, self._reads.states
+
+        def read() -> bytes:
+            row = states.reader(reservation.group).repository(reservation.repository_id)
+            if row is None and proposal.head:
+                return proposal.head
+            return judged_head(row, (c.name for c in proposal.changes if may_create(c)))
+
+        return await states.in_thread(read)
 
     async def _present_path(self, reservation: Reservation) -> str:
         """Brings the directory up to date, and returns the repository's path after any renames."""

@@ -3,8 +3,8 @@
 It builds the command, passes it through the gate, proposes it, and gives a reason for each refused
 ref. All attempts carry one request id, so the transaction is applied at most once.
 
-A prune may remove objects that the verification relied on. Apply then refuses the transaction, and
-a callback verifies it again.
+A prune may remove objects that the verification relied on, or the default branch may change under a
+rule. Apply then refuses the transaction, and a callback verifies it again.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from quorepo.cluster.state.path_answer import PathAnswer
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import PushSection
+from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH_LEVEL
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import (
     OtherFormat,
@@ -302,7 +303,7 @@ class Transactions:
 
             reservation = None
 
-        raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+        raise Unavailable("the repository changes faster than it is checked", next_step="try again")
 
     async def _is_still_empty(self, target: Target) -> bool:
         """Returns whether the repository had no refs when it was verified, and has none now."""
@@ -535,6 +536,9 @@ def transaction_command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command
     if not proposal.is_begun and any(c.new and c.name not in refused for c in verdict.changes):
         transaction.packs_added.extend(verified.packs)
     transaction.push_options.extend(proposal.push_options)
+    if verdict.terms and verdict.terms.head:
+        transaction.judged_head = verdict.terms.head
+        command.level = DEFAULT_BRANCH_LEVEL
     for change in verdict.changes:
         if change.name in refused:
             transaction.ref_updates.add(name=change.name, refused=True)

@@ -57,6 +57,13 @@ def test_the_second_run_of_the_manuals_script_changes_nothing(run, client, url):
     Path("ci.jwks").write_text(f'{{"keys": [{key}]}}')
     script = re.search(r"```sh\n(.*?)```", chapter("access.md", "Setup scripts"), re.DOTALL)[1]
 
+    # A reader may have run the examples of the rules before.
+    run("repo create team/app --default-branch main")
+    run("user add alice --save-token alice.token")
+    rules = (Path(__file__).parents[3] / "docs/rules.md").read_text(encoding="utf-8")
+    for line in re.findall(r"^quorepo (.*)", rules, re.MULTILINE):
+        run(line)
+
     def state_after_a_run():
         for line in re.sub(r"https://\w+\.example", url, script).splitlines():
             run(line.removeprefix("quorepo "))

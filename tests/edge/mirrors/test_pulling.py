@@ -253,6 +253,25 @@ def test_its_changes_pass_the_gate(old, client, team):
     assert refs_of(old.here) == before
 
 
+def test_its_source_cannot_take_the_protection_from_the_default_branch(old, client, team):
+    client.rules.set(f"{team}/", ":default", no_force=True)
+    client.repositories.create(old.path)
+    old.git("symbolic-ref", "HEAD", TOPIC)
+    assert old.follow(overwrite=True) == {}
+    assert client.repositories.get(old.path).head == TOPIC.encode()
+
+    old.git("symbolic-ref", "HEAD", MAIN)
+    old.work.git("commit", "--amend", "--message=rewritten")
+    old.push("main:topic")
+    for _run in range(2):
+        assert sorted(old.synced()) == ["HEAD", TOPIC]
+    assert refs_of(old.here)[TOPIC] == old.first
+
+    client.mirrors.remove(old.path, old.url)
+    client.refs.set_default_branch(old.path, "main")
+    assert old.follow(overwrite=True) == {}
+
+
 def test_it_follows_only_signed_commits_under_that_rule(old, client, team, tmp_path):
     assert old.follow(overwrite=True) == {}
     client.rules.set(old.path, "main", require_signatures=True)

@@ -70,7 +70,7 @@ def test_setting_a_rule_tells_what_it_matches(admin, team, app, told, monkeypatc
     monkeypatch.setattr(rule_reach, "_PAGE_SIZE", 1)
     for path, pattern, words in (
         (app, "main", "the rule matches 1 ref"),
-        (app, "HEAD", "the rule matches 1 ref"),
+        (team, ":default", "the rule matches 2 refs"),
         (team, "*", "the rule matches 6 refs"),
         (team, "tags/v[0-9]", "the rule matches 2 refs"),
         (team, "mian", f"warning: 'mian' matches no ref on {team!r}"),
@@ -88,6 +88,45 @@ def test_a_new_rule_in_the_syntax_of_another_tool_is_refused(admin, app, pattern
 
     admin.rules.set(app, pattern, no_force=True, replace=True)
     admin.rules.set(app, pattern, no_force=True)
+
+
+@pytest.mark.parametrize(
+    ("branch", "pattern"), [("main", "master"), ("master", "main"), ("main", "refs/heads/master")]
+)
+def test_a_rule_that_confuses_main_and_master_is_refused(api, admin, team, work, branch, pattern):
+    work.commit("first")
+    work.git("push", api.under_test.url(app := f"{team}app"), f"main:refs/heads/{branch}")
+    with pytest.raises(errors.ApiError, match=f"which has '{branch}'") as refused:
+        admin.rules.set(app, pattern, no_force=True)
+    assert refused.value.metadata["needs_field"] == "replace"
+
+    admin.rules.set(app, pattern, no_force=True, replace=True)
+    admin.rules.set(app, pattern, no_force=True)
+
+
+def test_a_rule_may_precede_its_branch(admin, team, app):
+    admin.rules.set(team, "master", no_force=True)
+    admin.rules.set(app, "release", no_force=True)
+    admin.rules.set(app, "master*", no_force=True)
+    admin.repositories.create(f"{team}empty")
+    admin.rules.set(f"{team}empty", "master", no_force=True)
+    admin.refs.set_default_branch(app, "master")
+    admin.rules.set(app, "master", no_force=True)
+
+
+def test_a_rule_for_head_points_to_the_pattern_for_its_branch(app, told):
+    warning, count = told("rule", "set", app, "HEAD", "--no-force")
+    assert (":default" in warning, count) == (True, "the rule matches 1 ref")
+
+
+def test_closing_an_unused_folder_gets_a_warning(admin, team, app, user):
+    def warns(path):
+        warnings = admin.access.grant(user.user, "none", path).warnings
+        return any("closes nothing" in warning for warning in warnings)
+
+    admin.rules.set(f"{team}planned/", "*", no_force=True)
+    assert warns(f"{team}secert/")
+    assert not any(map(warns, [f"{team}planned/", app, team, "/"]))
 
 
 def test_the_advice_on_a_pattern_of_another_tool_protects(app, told, push):

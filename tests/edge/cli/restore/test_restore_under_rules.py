@@ -137,6 +137,31 @@ def test_a_dry_run_refuses_a_rollback_as_the_node_does(
     assert refusal in site.refusal(app, at)
 
 
+@pytest.mark.parametrize(
+    ("ref", "what"), [("refs/heads/trunk", "non-fast-forward"), ("HEAD", "another default branch")]
+)
+def test_a_dry_run_knows_the_rule_for_the_default_branch(
+    site, path, app, oids, monkeypatch, ref, what
+):
+    for name in (MAIN, "refs/heads/trunk"):
+        site.set(app, name, oids[0])
+    site.client.refs.set_default_branch(app, "trunk")
+    at = site.moment()
+    if ref == "HEAD":
+        site.client.refs.set_default_branch(app, "main")
+    else:
+        site.set(app, MAIN, oids[1])
+        site.set(app, ref, oids[1])
+    site.client.rules.set(f"{path}/", ":default", no_force=True)
+    owner = add_user(site.api, "admin", app).token
+
+    refusal = f"ref '{ref}': {what} prohibited by rule ':default' on '{path}/'"
+    assert refusal in dry_run(site, app, at, QUOREPO_TOKEN=owner)
+    monkeypatch.setattr("quorepo.rpc.cli.restore.refusals.Refusals.check", lambda *_: None)
+    refused = site.command("--repository", app, "--at", at, "--yes", code=1, QUOREPO_TOKEN=owner)
+    assert refusal in refused.stdout + refused.stderr
+
+
 def test_a_rollback_that_is_a_fast_forward_passes_no_force(site, path, app, oids):
     at = site.moment()
     site.set(app, MAIN, oids[0])

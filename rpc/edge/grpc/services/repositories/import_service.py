@@ -24,7 +24,7 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_of,
     timestamp,
 )
-from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
+from quorepo.rpc.edge.grpc.services.common.folder_targets import FolderTargets
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.imports.lfs_import import LfsMode
 from quorepo.rpc.edge.imports.running import Imports, Operation

@@ -24,8 +24,8 @@ from quorepo.rpc.edge.grpc.services.common.conversions import (
     revision_message,
     revision_of,
 )
+from quorepo.rpc.edge.grpc.services.common.folder_targets import FolderTargets
 from quorepo.rpc.edge.grpc.services.common.views import Views
-from quorepo.rpc.edge.grpc.services.repositories.folder_targets import FolderTargets
 from quorepo.rpc.edge.paths.folder_moves import FolderMoves
 from quorepo.rpc.edge.paths.path_warnings import PathWarnings
 from quorepo.rpc.edge.paths.review import PathReviews

@@ -214,12 +214,12 @@ async def test_nobody_is_advised_to_remove_a_sealed_mirror(node, app, rules_of, 
 
 async def test_the_server_signs_only_for_the_refs_of_a_rule_that_asks_for_it(node, app):
     directory = node.edge.replica.directory
-    assert not signs_commits(directory, app, MAIN)
+    assert not signs_commits(directory, app, MAIN, MAIN)
 
     node.rule(app, "main", sign_commits=True)
     node.rule(app, "topic", no_delete=True)
-    assert signs_commits(directory, app, MAIN)
-    assert not signs_commits(directory, app, TOPIC)
+    assert signs_commits(directory, app, MAIN, MAIN)
+    assert not signs_commits(directory, app, TOPIC, MAIN)
 
 
 async def test_merges_get_the_protected_files_of_all_rules(node, app):
@@ -240,7 +240,7 @@ async def test_a_cluster_without_access_settings_needs_no_lookup_of_rules(node, 
     with mock.patch.object(Directory, "remembered", side_effect=Unavailable("the file is busy")):
         assert not rules_of(ADMIN)
         assert not file_rules(directory, app)
-        assert not signs_commits(directory, app, MAIN)
+        assert not signs_commits(directory, app, MAIN, MAIN)
 
 
 # ---- refusals

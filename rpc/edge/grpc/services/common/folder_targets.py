@@ -43,7 +43,7 @@ class FolderTargets:
             return
 
         folder = await self.guard.named(target, with_storage=True)
-        if await self._is_in_use(identity, folder):
+        if await self.is_in_use(identity, folder):
             source = source and normalize_path(source)
             meant = folder.path + source.rpartition("/")[2]
             if meant in (folder.path, source):
@@ -54,8 +54,8 @@ class FolderTargets:
                 next_step=f"give the whole path, such as {meant!r}",
             )
 
-    async def _is_in_use(self, identity: Identity, folder: Resource) -> bool:
-        """Whether the caller can see a repository, a rule or a grant in the folder."""
+    async def is_in_use(self, identity: Identity, folder: Resource) -> bool:
+        """Returns whether the caller can see a repository, a rule or a grant in the folder."""
         found, _ = await self.visible_repositories.readable_page(identity, "", 1, folder.path)
         if found:
             return True

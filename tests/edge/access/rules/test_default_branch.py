@@ -1,0 +1,208 @@
+"""A rule for `:default` follows each repository's default branch, and no switch evades it."""
+
+import asyncio
+
+import pytest
+
+from quorepo import errors
+from quorepo.types import RefUpdate
+
+DEFAULT = ":default"
+LARGE = {"large": bytes(2000)}
+
+
+def denied(words):
+    return pytest.raises(errors.PermissionDenied, match=words)
+
+
+@pytest.fixture
+def before_apply(api, monkeypatch):
+    """Does something once, after a command of this kind has passed its checks."""
+    core, waiting = api.under_test.core, {}
+    propose = core.propose
+
+    async def act_and_propose(group, command, *arguments, **named):
+        if action := waiting.pop(command.WhichOneof("kind"), None):
+            await asyncio.to_thread(action)
+        return await propose(group, command, *arguments, **named)
+
+    monkeypatch.setattr(core, "propose", act_and_propose)
+    yield waiting.__setitem__
+    assert not waiting
+
+
+def test_each_repository_has_its_own_branch_protected(api, admin, team, app, push):
+    admin.rules.set(team, DEFAULT, no_force=True)
+    old = api.under_test.url(f"{team}old")
+    assert not push("main:refs/heads/master", url=old)
+    assert not push("main", url=old)
+
+    assert push("+v1:main", "+v1:other") == {
+        "main": f"non-fast-forward prohibited by rule ':default' on {team!r}"
+    }
+    assert set(push("+v1:main", "+v1:master", url=old)) == {"master"}
+    assert set(push("v1:refs/tags/master", "v1^{}:refs/heads/Master", url=old)) == {
+        "master",
+        "Master",
+    }
+    with denied("deletion"):
+        admin.refs.update(
+            f"{team}old",
+            [RefUpdate("refs/heads/master", None, admin.refs.get(app, "refs/heads/main").oid)],
+        )
+
+
+def test_a_landing_needs_a_pusher_of_the_default_branch(admin, team, app, work, push):
+    admin.rules.set(team, DEFAULT, pushers="boss")
+    work.commit("third", {"third": "third"})
+    assert "by this user" in push("HEAD:refs/land/main")["main"]
+    assert not push("HEAD:refs/land/other")
+
+
+@pytest.mark.parametrize("rule", [{"no_force": True}, {"no_delete": True}, {"max_file_bytes": 99}])
+def test_only_an_admin_of_the_rule_switches_the_branch(admin, writer, user, team, app, work, rule):
+    admin.rules.set(team, DEFAULT, **rule)
+    admin.access.grant(user.user, "admin", app)
+    for branch in ("other", "unborn"):
+        with denied("only an admin of .* can switch"):
+            writer.refs.set_default_branch(app, branch)
+    with denied("prohibited by rule ':default'"):
+        writer.refs.set_head(app, oid=work.head())
+
+    writer.refs.set_default_branch(app, "main")
+    admin.refs.set_default_branch(app, "other")
+
+
+def test_the_protection_moves_with_a_switch(admin, app, push):
+    admin.rules.set(app, DEFAULT, no_force=True)
+    admin.refs.set_default_branch(app, "other")
+    assert set(push("+v1:main", "+v1:other")) == {"other"}
+
+
+def test_a_detached_head_keeps_its_last_branch(admin, app, work, push):
+    admin.refs.set_head(app, oid=work.head())
+    admin.rules.set(app, DEFAULT, no_force=True)
+    assert set(push("+v1:main", "+v1:other")) == {"main"}
+
+
+def test_a_writer_replaces_a_default_branch_that_never_existed(api, admin, writer, team, app, push):
+    admin.rules.set(team, DEFAULT, no_force=True)
+    writer.repositories.create(new := f"{team}new", default_branch="main")
+    assert not push("main:refs/heads/master", url=api.under_test.url(new))
+    writer.refs.set_default_branch(new, "master")
+    assert push("+v1:master", url=api.under_test.url(new))
+
+
+def test_deleting_the_branch_brings_no_unchecked_commits(admin, writer, team, app, work, push):
+    admin.rules.set(team, DEFAULT, max_file_bytes=1000)
+    writer.refs.update(app, [RefUpdate("refs/heads/main", None, work.head())])
+    work.commit("large", LARGE)
+    assert set(push("main", "main:refs/heads/large")) == {"main"}
+    with denied("can switch"):
+        writer.refs.set_default_branch(app, "large")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_no_branch_takes_the_place_of_a_refused_first_one(api, admin, team, app, push, exists):
+    admin.rules.set(team, DEFAULT, pushers="boss")
+    url = api.under_test.url(new := f"{team}new")
+    if exists:
+        admin.repositories.create(new)
+
+    assert set(push("other", url=url)) == {"other"}
+    assert set(push("main", "other", url=url)) == {"main"}
+    assert admin.repositories.get(new).head == b"refs/heads/main"
+
+
+def test_a_first_push_in_parts_has_one_default_branch(api, admin, team, app, push):
+    admin.rules.set(team, DEFAULT, pushers="boss")
+    others = [f"main:refs/heads/b{number}" for number in range(45)]
+    assert set(push(*others, "main:refs/heads/master", url=api.under_test.url(f"{team}new"))) == {
+        "master"
+    }
+
+
+@pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
+def test_an_import_is_checked_for_its_own_head(admin, writer, team, work, tmp_path, branches):
+    admin.rules.set(team, DEFAULT, max_file_bytes=1000)
+    work.commit("small")
+    work.git("push", ".", *(f"main:b{n}" for n in range(branches)), "main:a")
+    work.git("switch", "--quiet", "--create", "z")
+    work.commit("large", LARGE)
+
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+    with denied("over 1000"):
+        writer.imports.from_bundle(f"{team}app", tmp_path / "bundle")
+
+    work.git("switch", "--quiet", "main")
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+    writer.imports.from_bundle(f"{team}app", tmp_path / "bundle")
+
+
+@pytest.mark.parametrize("separate", [False, True])
+def test_a_fork_is_checked_for_its_own_head(admin, writer, team, app, work, push, separate):
+    admin.rules.set(team, DEFAULT, max_file_bytes=1000)
+    work.commit("large", LARGE)
+    assert not push("main:refs/heads/large")
+
+    with denied("over 1000"):
+        writer.repositories.fork(app, f"{team}fork", only=["large"], separate=separate)
+    writer.repositories.fork(app, f"{team}fork", only=["large", "main"], separate=separate)
+
+
+def test_a_renamed_repository_is_checked_for_its_head(admin, team, app, work, push):
+    admin.rules.set(f"{team}strict/", DEFAULT, max_file_bytes=1000)
+    work.commit("large", LARGE)
+    assert not push("main")
+    with denied("over 1000"):
+        admin.repositories.rename(app, f"{team}strict/app")
+
+    admin.refs.set_default_branch(app, "other")
+    admin.repositories.rename(app, f"{team}strict/app")
+
+
+@pytest.mark.parametrize("ref", ["heads", "land"])
+def test_a_push_that_loses_to_a_switch_is_checked_again(admin, app, work, push, before_apply, ref):
+    admin.rules.set(app, DEFAULT, max_file_bytes=1000)
+    work.git("switch", "--quiet", "other")
+    work.commit("large", LARGE)
+    before_apply("transaction", lambda: admin.refs.set_default_branch(app, "other"))
+    assert "over 1000" in push(f"other:refs/{ref}/other")["other"]
+
+
+def test_a_call_that_loses_to_a_switch_is_checked_again(admin, app, work, before_apply):
+    admin.rules.set(app, DEFAULT, no_force=True)
+    old = admin.refs.get(app, "refs/heads/other").oid
+    before_apply("transaction", lambda: admin.refs.set_default_branch(app, "other"))
+    with denied("non-fast-forward"):
+        admin.refs.update(app, [RefUpdate("refs/heads/other", work.head(), old)])
+
+
+def test_a_harmless_push_survives_a_switch(admin, app, work, push, before_apply):
+    admin.rules.set(app, DEFAULT, no_force=True)
+    work.commit("third")
+    before_apply("transaction", lambda: admin.refs.set_default_branch(app, "other"))
+    assert not push("main")
+
+
+def test_a_switch_that_loses_to_the_first_push_is_checked_again(
+    api, admin, writer, team, app, push, before_apply
+):
+    admin.rules.set(team, DEFAULT, no_force=True)
+    admin.repositories.create(new := f"{team}new", default_branch="main")
+    before_apply("set_head", lambda: push("main", url=api.under_test.url(new)))
+    with denied("can switch"):
+        writer.refs.set_default_branch(new, "other")
+
+
+def test_only_rules_take_the_pattern(admin, app):
+    with pytest.raises(errors.InvalidArgument):
+        admin.repositories.fork(app, f"{app}-fork", only=[DEFAULT])
+
+
+def test_older_members_never_get_such_a_rule_or_its_checks(api, admin, app, push):
+    commands = api.under_test.core.commands
+    since = len(commands)
+    admin.rules.set(app, DEFAULT, no_force=True)
+    assert not push("main:new")
+    assert [command.level for command in commands[since:]] == [18, 18]
