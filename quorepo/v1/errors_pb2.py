@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/errors.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x99\x01\n\x11ReferenceMismatch\x12:\n\nmismatches\x18\x01 \x03(\x0b\x32&.quorepo.v1.ReferenceMismatch.Mismatch\x1aH\n\x08Mismatch\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x65xpected_oid\x18\x02 \x01(\t\x12\x12\n\nactual_oid\x18\x03 \x01(\t\"K\n\x15ReferenceNameConflict\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x1e\n\x10\x63onflicting_name\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\"\xe8\x04\n\rMergeConflict\x12\x35\n\tconflicts\x18\x01 \x03(\x0b\x32\".quorepo.v1.MergeConflict.Conflict\x12\x16\n\x0e\x63onflict_count\x18\x02 \x01(\x04\x12\x12\n\ncommit_oid\x18\x03 \x01(\t\x12\x16\n\x0eour_commit_oid\x18\x1e \x01(\t\x1a\xcd\x01\n\x08\x43onflict\x12\x12\n\x04path\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x61ncestor_oid\x18\x02 \x01(\t\x12\x0f\n\x07our_oid\x18\x03 \x01(\t\x12\x11\n\ttheir_oid\x18\x04 \x01(\t\x12,\n\x04kind\x18\x1e \x01(\x0e\x32\x1e.quorepo.v1.MergeConflict.Kind\x12\x12\n\x04text\x18\x1f \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x31\n\x07no_text\x18  \x01(\x0e\x32 .quorepo.v1.MergeConflict.NoText\"\x91\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x10\n\x0cKIND_CONTENT\x10\x01\x12\x10\n\x0cKIND_ADD_ADD\x10\x02\x12\x16\n\x12KIND_MODIFY_DELETE\x10\x03\x12\x0f\n\x0bKIND_RENAME\x10\x04\x12\x14\n\x10KIND_FILE_FOLDER\x10\x05\x12\x10\n\x0cKIND_SPECIAL\x10\x06\"x\n\x06NoText\x12\x17\n\x13NO_TEXT_UNSPECIFIED\x10\x00\x12\x14\n\x10NO_TEXT_NO_LINES\x10\x01\x12\x12\n\x0eNO_TEXT_BINARY\x10\x02\x12\x15\n\x11NO_TEXT_TOO_LARGE\x10\x03\x12\x14\n\x10NO_TEXT_LEFT_OUT\x10\x04\"=\n\x0eLimitViolation\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0f\n\x07\x61t_most\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04R\x05\x61sked\";\n\x11\x41mbiguousObjectId\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x16\n\x0e\x63\x61ndidate_oids\x18\x02 \x03(\tB\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/errors.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x99\x01\n\x11ReferenceMismatch\x12:\n\nmismatches\x18\x01 \x03(\x0b\x32&.quorepo.v1.ReferenceMismatch.Mismatch\x1aH\n\x08Mismatch\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x65xpected_oid\x18\x02 \x01(\t\x12\x12\n\nactual_oid\x18\x03 \x01(\t\"K\n\x15ReferenceNameConflict\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x1e\n\x10\x63onflicting_name\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\"\x82\x05\n\rMergeConflict\x12\x35\n\tconflicts\x18\x01 \x03(\x0b\x32\".quorepo.v1.MergeConflict.Conflict\x12\x16\n\x0e\x63onflict_count\x18\x02 \x01(\x04\x12\x12\n\ncommit_oid\x18\x03 \x01(\t\x12\x16\n\x0eour_commit_oid\x18\x1e \x01(\t\x1a\xe7\x01\n\x08\x43onflict\x12\x12\n\x04path\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x61ncestor_oid\x18\x02 \x01(\t\x12\x0f\n\x07our_oid\x18\x03 \x01(\t\x12\x11\n\ttheir_oid\x18\x04 \x01(\t\x12,\n\x04kind\x18\x1e \x01(\x0e\x32\x1e.quorepo.v1.MergeConflict.Kind\x12\x12\n\x04text\x18\x1f \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x31\n\x07no_text\x18  \x01(\x0e\x32 .quorepo.v1.MergeConflict.NoText\x12\x18\n\nother_path\x18! \x01(\x0c\x42\x04\xe0\x84\x1c\x01\"\x91\x01\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x10\n\x0cKIND_CONTENT\x10\x01\x12\x10\n\x0cKIND_ADD_ADD\x10\x02\x12\x16\n\x12KIND_MODIFY_DELETE\x10\x03\x12\x0f\n\x0bKIND_RENAME\x10\x04\x12\x14\n\x10KIND_FILE_FOLDER\x10\x05\x12\x10\n\x0cKIND_SPECIAL\x10\x06\"x\n\x06NoText\x12\x17\n\x13NO_TEXT_UNSPECIFIED\x10\x00\x12\x14\n\x10NO_TEXT_NO_LINES\x10\x01\x12\x12\n\x0eNO_TEXT_BINARY\x10\x02\x12\x15\n\x11NO_TEXT_TOO_LARGE\x10\x03\x12\x14\n\x10NO_TEXT_LEFT_OUT\x10\x04\"=\n\x0eLimitViolation\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0f\n\x07\x61t_most\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04R\x05\x61sked\";\n\x11\x41mbiguousObjectId\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x16\n\x0e\x63\x61ndidate_oids\x18\x02 \x03(\tB\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,6 +43,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['path']._serialized_options = b'\340\204\034\001'
   _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['text']._loaded_options = None
   _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['text']._serialized_options = b'\340\204\034\000'
+  _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['other_path']._loaded_options = None
+  _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['other_path']._serialized_options = b'\340\204\034\001'
   _globals['_REFERENCEMISMATCH']._serialized_start=66
   _globals['_REFERENCEMISMATCH']._serialized_end=219
   _globals['_REFERENCEMISMATCH_MISMATCH']._serialized_start=147
@@ -50,15 +52,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REFERENCENAMECONFLICT']._serialized_start=221
   _globals['_REFERENCENAMECONFLICT']._serialized_end=296
   _globals['_MERGECONFLICT']._serialized_start=299
-  _globals['_MERGECONFLICT']._serialized_end=915
+  _globals['_MERGECONFLICT']._serialized_end=941
   _globals['_MERGECONFLICT_CONFLICT']._serialized_start=440
-  _globals['_MERGECONFLICT_CONFLICT']._serialized_end=645
-  _globals['_MERGECONFLICT_KIND']._serialized_start=648
-  _globals['_MERGECONFLICT_KIND']._serialized_end=793
-  _globals['_MERGECONFLICT_NOTEXT']._serialized_start=795
-  _globals['_MERGECONFLICT_NOTEXT']._serialized_end=915
-  _globals['_LIMITVIOLATION']._serialized_start=917
-  _globals['_LIMITVIOLATION']._serialized_end=978
-  _globals['_AMBIGUOUSOBJECTID']._serialized_start=980
-  _globals['_AMBIGUOUSOBJECTID']._serialized_end=1039
+  _globals['_MERGECONFLICT_CONFLICT']._serialized_end=671
+  _globals['_MERGECONFLICT_KIND']._serialized_start=674
+  _globals['_MERGECONFLICT_KIND']._serialized_end=819
+  _globals['_MERGECONFLICT_NOTEXT']._serialized_start=821
+  _globals['_MERGECONFLICT_NOTEXT']._serialized_end=941
+  _globals['_LIMITVIOLATION']._serialized_start=943
+  _globals['_LIMITVIOLATION']._serialized_end=1004
+  _globals['_AMBIGUOUSOBJECTID']._serialized_start=1006
+  _globals['_AMBIGUOUSOBJECTID']._serialized_end=1065
 # @@protoc_insertion_point(module_scope)

@@ -115,7 +115,7 @@ class MergeConflict(_message.Message):
         """both sides added a file, with different contents or modes"""
         KIND_MODIFY_DELETE: MergeConflict._Kind.ValueType  # 3
         KIND_RENAME: MergeConflict._Kind.ValueType  # 4
-        """a file moved to two places, or one side moved it and the other deleted it"""
+        """a file moved to two places, was moved and deleted, or is new in a moved folder"""
         KIND_FILE_FOLDER: MergeConflict._Kind.ValueType  # 5
         """one side has a file where the other has a folder"""
         KIND_SPECIAL: MergeConflict._Kind.ValueType  # 6
@@ -129,7 +129,7 @@ class MergeConflict(_message.Message):
     """both sides added a file, with different contents or modes"""
     KIND_MODIFY_DELETE: MergeConflict.Kind.ValueType  # 3
     KIND_RENAME: MergeConflict.Kind.ValueType  # 4
-    """a file moved to two places, or one side moved it and the other deleted it"""
+    """a file moved to two places, was moved and deleted, or is new in a moved folder"""
     KIND_FILE_FOLDER: MergeConflict.Kind.ValueType  # 5
     """one side has a file where the other has a folder"""
     KIND_SPECIAL: MergeConflict.Kind.ValueType  # 6
@@ -173,6 +173,7 @@ class MergeConflict(_message.Message):
         KIND_FIELD_NUMBER: _builtins.int
         TEXT_FIELD_NUMBER: _builtins.int
         NO_TEXT_FIELD_NUMBER: _builtins.int
+        OTHER_PATH_FIELD_NUMBER: _builtins.int
         path: _builtins.bytes
         ancestor_oid: _builtins.str
         """of the blob; empty: there was none"""
@@ -187,6 +188,10 @@ class MergeConflict(_message.Message):
         """
         no_text: Global___MergeConflict.NoText.ValueType
         """why such a MergeCheck gives no text"""
+        other_path: _builtins.bytes
+        """Set for a file that one side added to a folder that the other side moved. `path` is then in the new folder,
+        and this in the old one. They are swapped if the new path is taken or uncertain, or the file has another conflict.
+        """
         def __init__(
             self,
             *,
@@ -197,10 +202,11 @@ class MergeConflict(_message.Message):
             kind: Global___MergeConflict.Kind.ValueType = ...,
             text: _builtins.bytes = ...,
             no_text: Global___MergeConflict.NoText.ValueType = ...,
+            other_path: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_oid", b"ancestor_oid", "kind", b"kind", "no_text", b"no_text", "our_oid", b"our_oid", "path", b"path", "text", b"text", "their_oid", b"their_oid"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_oid", b"ancestor_oid", "kind", b"kind", "no_text", b"no_text", "other_path", b"other_path", "our_oid", b"our_oid", "path", b"path", "text", b"text", "their_oid", b"their_oid"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -836,7 +836,7 @@ class MergeRequest(_message.Message):
     else PERMISSION_DENIED. A fork's own source does not need it.
     """
     ignore_folder_moves: _builtins.bool
-    """Leaves a new file in a folder that the other side has moved; else FAILED_PRECONDITION, as git reports a conflict."""
+    """Leaves a new file in a folder that the other side has moved; else that is a conflict, as in git."""
     allow_missing_lfs: _builtins.bool
     """Accepts new Git LFS pointers whose files follow later or are lost; else PERMISSION_DENIED."""
     @_builtins.property

@@ -23,7 +23,7 @@ class Kind(enum.StrEnum):
     CONTENT = "content"
     ADD_ADD = "add_add"
     MODIFY_DELETE = "modify_delete"
-    RENAME = "rename"  # to two places, against a deletion, or to an uncertain place
+    RENAME = "rename"  # to two places, against a deletion, to an uncertain place, or of a folder
     FILE_FOLDER = "file_folder"
     SPECIAL = "special"  # a side has a link or a submodule
 
@@ -47,6 +47,7 @@ class Conflict:
     kind: Kind
     text: bytes = b""
     no_text: NoText | None = None
+    other_path: bytes = b""  # for a new file in a moved folder: the other of its two places
 
 
 class Texts(Struct):
@@ -95,6 +96,11 @@ class Resolved(Struct):
                     next_step="give one resolution for each conflict; if there are more than "
                     "MergeCheck lists, merge in a clone and push",
                 )
+
+
+def folder_note(other_path: bytes) -> str:
+    """Formats a conflict's `other_path` for a message, to follow its path; empty if it has none."""
+    return f" (or {shown(other_path)}: a new file in a moved folder)" if other_path else ""
 
 
 def first_warnings(warnings: Sequence[str]) -> list[str]:

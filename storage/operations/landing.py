@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import io
+import itertools
 import re
 import shutil
 from collections.abc import Mapping, Sequence
@@ -28,10 +29,9 @@ from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.rules.rule_jobs import NewPack, with_new
 from quorepo.storage.history.rules.signed_commits import Signer, signature_problem
 from quorepo.storage.operations.carried_edits import FileRule
-from quorepo.storage.operations.conflicts import Conflict, first_warnings
+from quorepo.storage.operations.conflicts import Conflict, first_warnings, folder_note
 from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.merging import Conflicts, Merge, combine
-from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Growth, Replay
@@ -97,9 +97,9 @@ class _Conflicted(Rejected):
 
 
 def _conflicted(commit: bytes, first: Sequence[Conflict], count: int) -> _Conflicted:
-    paths = sorted(conflict.path for conflict in first)[:_NAMED_MAX]
-    more = f" and {count - len(paths)} more" if count > len(paths) else ""
-    names = ", ".join(map(shown, paths))
+    listed = first[:_NAMED_MAX]
+    more = f" and {count - len(listed)} more" if count > len(listed) else ""
+    names = ", ".join(shown(one.path) + folder_note(one.other_path) for one in listed)
     return _Conflicted(f"commit {_short(commit)} conflicts in {names}{more}", next_step=_REBASE)
 
 
@@ -109,11 +109,11 @@ _OF_ONE_PUSH = (Rejected, _Conflicted, CorruptPack, LimitExceeded, PermissionDen
 class _Branch:
     """The set of commits that a branch contains. One walk serves all pushes of a job."""
 
-    def __init__(self, stored: PackSet, tip: bytes) -> None:
+    def __init__(self, stored: PackSet, *tips: bytes) -> None:
         self._stored = stored
         self._get = CommitReader(stored).get
-        self._ancestors = Ancestors([tip], self._get)
-        self.added: set[bytes] = set()
+        self._ancestors = Ancestors((tip for tip in tips if tip in stored), self._get)
+        self.added = set(tips)  # a former tip may have been pruned
 
     def __contains__(self, oid: bytes) -> bool:
         if oid in self.added:
@@ -147,6 +147,33 @@ class ListPushed(Job[list[dict[bytes, bytes]]]):
                     pending += objects.parents_of(oid)
             lists.append(found)
         return lists
+
+
+class FindRemovals(Job[dict[bytes, bool]]):
+    """The job that finds how commits that once landed have left a branch.
+
+    The newest of `former_tips` that reaches such a commit decides, so a later deletion of the
+    branch does not hide a force push.
+    """
+
+    name = "land"
+    tip: bytes
+    landed: Mapping[bytes, bytes]  # as in `LandPushes`
+    former_tips: Mapping[bytes, bool] = {}  # whether the branch was deleted there; newest first
+
+    def run(self, context: JobContext) -> dict[bytes, bool]:
+        """Maps the keys of `landed` that the branch has lost to whether its deletion did that."""
+        stored = context.repository.open()
+        branch = _Branch(stored, self.tip)
+        lost = [pushed for pushed, new in self.landed.items() if new not in branch]
+
+        found: dict[bytes, bool] = {}
+        for was_deleted, tips in itertools.groupby(self.former_tips, self.former_tips.__getitem__):
+            former = _Branch(stored, *tips)
+            for pushed in lost:
+                if pushed not in found and (pushed in former or self.landed[pushed] in former):
+                    found[pushed] = was_deleted
+        return {pushed: found.get(pushed, False) for pushed in lost}
 
 
 class LandPushes(Job[list[Landed | NotLanded]]):
@@ -323,8 +350,10 @@ class _Chain:
         for oid in reversed(done):
             if (new := self._landed[oid]) not in self._branch:
                 how = "was on the branch" if new == oid else f"landed as {_short(new)}"
+                # After a prune, nothing shows whether a deleted branch had the commit.
+                other = "a restore" if new in self._base else "a restore or a deletion"
                 raise Rejected(
-                    f"commit {_short(oid)} {how}, and a force push or a restore has taken it off "
+                    f"commit {_short(oid)} {how}, and a force push or {other} has taken it off "
                     "the branch since",
                     next_step=f"to drop it, {_rebase_after(oid)}; {_TO_RETURN}",
                 )
@@ -338,14 +367,13 @@ class _Chain:
         replay = Replay(objects, self._contents, todo, tip, known, self._growths)
         warnings: list[str] = []
         for index, oid in enumerate(todo):
-            trees = ThreeWay(objects, self._contents, self._job.file_rules)
+            trees = ThreeWay(objects, self._contents, self._job.file_rules, checks_folders=True)
             tree = replay.apply(trees, index, objects.tree_of(tip))
             if isinstance(tree, list):
                 raise _conflicted(oid, tree, len(tree))
             warnings += trees.warnings
             if tree is not None:  # else the branch has the change
                 replay.check_not_undone(oid, _REBASE_TO_SKIP)
-                _check_folders(objects, oid, objects.parents_of(oid), tip, tree)
                 header, gap, message = objects.get(oid)[1].partition(b"\n\n")
                 start = b"tree %b\nparent %b" % (tree.hex().encode(), tip.hex().encode())
                 rest = _COMMITTER.sub(self._dated, header[len(start) :], count=1)
@@ -377,20 +405,19 @@ class _Chain:
         message = b"Merge commit '%b' into %b\n" % (theirs.hex().encode(), branch)
         if bases[1:]:
             self._job.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            spec = Merge(self._tip, theirs, "commit", who, who, message)
+            spec = Merge(self._tip, theirs, "commit", who, who, message, checks_folders=True)
             merged = combine(objects, spec, self._job.folder / "crossed", self._job.file_rules)
             if isinstance(merged, Conflicts):
                 raise _conflicted(theirs, merged.first, merged.count)
             tree, warnings = objects.tree_of(merged[0]), merged[1].get("warnings", [])
         else:
-            trees = ThreeWay(objects, self._contents, self._job.file_rules)
+            trees = ThreeWay(objects, self._contents, self._job.file_rules, checks_folders=True)
             tree_of = objects.tree_of
             made = trees.merge(tree_of(bases[0]), tree_of(self._tip), tree_of(theirs))
             if not isinstance(made, bytes):
                 raise _conflicted(theirs, made, len(made))
             trees.check_carried_edits()
             tree, warnings = made, first_warnings(trees.warnings)
-        _check_folders(objects, theirs, bases, self._tip, tree)
         parents = [self._tip, theirs]
         tip = objects.add_commit(
             tree, parents, who, who, message, encoding[1] if encoding else b"", is_derived=True
@@ -464,20 +491,6 @@ def _check_replayable(objects: NewObjects, oid: bytes) -> None:
             "moved; the server does not rewrite such a commit",
             next_step=f"push with `-o land=merge`, or {_REBASE}",
         )
-
-
-def _check_folders(
-    objects: NewObjects, oid: bytes, bases: Sequence[bytes], tip: bytes, merged: bytes
-) -> None:
-    """Raises Rejected if the tree `merged`, of `tip` and `oid`, has new files in a moved folder."""
-    ours, theirs = objects.tree_of(tip), objects.tree_of(oid)
-    for base in map(objects.tree_of, bases):
-        if folder := renamed_folder_conflict(objects, base, ours, theirs, merged):
-            raise _Conflicted(
-                f"commit {_short(oid)} conflicts: one side moved the folder {shown(folder)}, and "
-                "the other side added files there",
-                next_step=_REBASE,
-            )
 
 
 def _mark(objects: NewObjects, oid: bytes) -> bytes:

@@ -19,7 +19,6 @@ from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.history.log.log_walk import LogQuery, commits_of
 from quorepo.storage.history.log.merge_base import merge_bases
-from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.rules.signed_commits import is_by_server
 from quorepo.storage.history.text.commit_text import commit_text
 from quorepo.storage.history.text.encodings import in_utf8
@@ -32,7 +31,6 @@ from quorepo.storage.operations.clones import (
 )
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import ContentMerger
-from quorepo.storage.operations.moves import renamed_folder_conflict
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.portability import unportable_paths
 from quorepo.storage.operations.replays import Replay
@@ -77,7 +75,7 @@ class Merge(Struct, tag=True):
     message: bytes
     allow_unrelated: bool = False
     resolved: Resolved | None = None
-    checks_folders: bool = False  # refuses new files in a folder that the other side has moved
+    checks_folders: bool = False  # as in `ThreeWay`
 
 
 class Pick(Struct, tag=True):
@@ -92,7 +90,7 @@ class Pick(Struct, tag=True):
     message: bytes
     allow_empty: bool
     resolved: Resolved | None = None
-    checks_folders: bool = False  # refuses new files in a folder that the other side has moved
+    checks_folders: bool = False  # as in `ThreeWay`
 
 
 class Rebase(Struct, tag=True):
@@ -103,7 +101,7 @@ class Rebase(Struct, tag=True):
     upstream: bytes
     committer: bytes
     commits_max: int
-    checks_folders: bool = False  # as in `Merge`
+    checks_folders: bool = False  # as in `ThreeWay`
     checks_reverts: bool = False  # refuses a commit that undoes a revert of `onto`
 
 
@@ -139,14 +137,14 @@ class _Conflicted(Exception):
 
 class _Merger:
     def __init__(
-        self, objects: NewObjects, folder: Path, texts: Texts | None, file_rules: Sequence[FileRule]
-    ) -> None:
+        self, objects: NewObjects, folder: Path, texts: Texts | None,
+        file_rules: Sequence[FileRule], checks_folders: bool,
+    ) -> None:  # fmt: skip
         self.objects = objects
-        self.checks_folders = False
         self._texts = texts
         self._history = objects.stored
         self.contents = ContentMerger(folder)
-        self.trees = ThreeWay(objects, self.contents, file_rules)
+        self.trees = ThreeWay(objects, self.contents, file_rules, checks_folders=checks_folders)
         self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
         self._base_merges_left = _BASE_MERGES_MAX
 
@@ -195,25 +193,7 @@ class _Merger:
                 next_step=f"take a side that has a pointer, or delete it; then {WRITE_LFS_FILE}",
             )  # fmt: skip
         self.trees.check_carried_edits()
-        self.check_folders(ancestor, ours, theirs, made, resolved)
         return made
-
-    def check_folders(
-        self, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes,
-        resolved: Resolved | None = None,
-    ) -> None:  # fmt: skip
-        """Raises Rejected if the tree `merged` has new files in a folder that one side has moved,
-        unless a resolution is in that folder too."""
-        if not self.checks_folders:
-            return
-        folder = renamed_folder_conflict(self.objects, ancestor, ours, theirs, merged)
-        resolutions = resolved.resolutions if resolved else ()
-        if folder and not any(one.path.startswith(folder + b"/") for one in resolutions):
-            raise Rejected(
-                f"one side moved the folder {shown(folder)}, and the other side added files there",
-                next_step="move those files too, or set ignore_folder_moves to leave them there",
-                needs_field="ignore_folder_moves",
-            )
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
@@ -369,8 +349,6 @@ def _rebase(merger: _Merger, spec: Rebase, conflict: _Conflicted | None = None) 
 
         if spec.checks_reverts:
             replay.check_not_undone(commit, _TO_REAPPLY, needs_field="reapply_cherry_picks")
-        before, after = merger.parent_tree(commit, 0), merger.objects.tree_of(commit)
-        merger.check_folders(before, tree, after, made)
 
         author, message, encoding = _author_and_message(merger.objects, commit)
         copied = [commit] if replayed else [commit, *underlying]  # the others descend from it
@@ -396,7 +374,7 @@ def combine(
 
     Raises PermissionDenied if a rename carries an edit into the files of one of `file_rules`.
     """
-    with _merger(objects, folder, file_rules=file_rules) as merger:
+    with _merger(objects, spec, folder, file_rules=file_rules) as merger:
         return _combine(merger, spec)
 
 
@@ -406,7 +384,7 @@ def check_merge(
     """Tries a merge or cherry-pick as a dry run, with the same code as the real one (`combine`), so
     that the two cannot disagree.
     """
-    with _merger(objects, folder, texts) as merger:
+    with _merger(objects, spec, folder, texts) as merger:
         made = _combine(merger, spec)
         bases = merger.bases(spec.ours, spec.theirs) if isinstance(spec, Merge) else []
         if isinstance(made, Conflicts):
@@ -417,7 +395,6 @@ def check_merge(
 
 
 def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _TipAndResponse | Conflicts:
-    merger.checks_folders = spec.checks_folders
     try:
         match spec:
             case Merge():
@@ -457,13 +434,14 @@ def _branch_tree(objects: NewObjects, spec: Merge | Pick | Rebase) -> bytes | No
 @contextlib.contextmanager
 def _merger(
     objects: NewObjects,
+    spec: Merge | Pick | Rebase,
     folder: Path,
     texts: Texts | None = None,
     file_rules: Sequence[FileRule] = (),
 ) -> Iterator[_Merger]:
     """Yields a merger whose scratch `folder` is removed after the block."""
     try:
-        yield _Merger(objects, folder, texts, file_rules)
+        yield _Merger(objects, folder, texts, file_rules, spec.checks_folders)
         failpoint("operations.merge.before_keep")
     finally:
         shutil.rmtree(folder, ignore_errors=True)

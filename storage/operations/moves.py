@@ -1,4 +1,5 @@
-"""Finds the new paths of files that one side of a merge removed and the other side changed.
+"""Finds the new paths of files that one side of a merge removed and the other side changed, and
+from such renames the folders that have moved.
 
 It pairs files by git's rules (merge-ort.c, diffcore-rename.c): equal content first, then names,
 then similarity. Among several equal files git takes the first, in an order that depends on hash
@@ -16,7 +17,6 @@ from quorepo.storage.git.objects.tree_modes import FOLDER
 from quorepo.storage.history.diff.changed_paths import Change, Side
 from quorepo.storage.history.diff.similarity import SCORE_MAX, Similarity
 from quorepo.storage.history.history_source import History
-from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _ALIKE = SCORE_MAX // 2
@@ -41,6 +41,17 @@ class Move:
 
     targets: tuple[Side, ...]
     is_certain: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LeftBehind:
+    """A file that one side of a merge added below a `folder` that the other side has moved."""
+
+    folder: bytes
+    new_path: bytes
+    is_certain: bool  # more of the folder's files went there than to any other place
+    # git stops only if a removed folder got a file directly, and not just new subfolders.
+    is_conflict: bool
 
 
 class RenameBudget:
@@ -79,57 +90,67 @@ def find_moves(
     return {path: move for path, move in search.moves.items() if path in others}
 
 
-def moved_folders(changes: Sequence[Change]) -> set[bytes]:
-    """Returns the folders that may have been renamed: those that lost a file whose name or content
-    reappears in an added file.
-    """
-    added = [c.new for c in changes if c.old is None and c.new]
-    names, oids = {_name(new.path) for new in added}, {new.oid for new in added}
-    removed = (c.old for c in changes if c.new is None and c.old)
-    moved = (old.path for old in removed if old.oid in oids or _name(old.path) in names)
-    return {folder for path in moved for folder in folders_above(path) if folder}
+def find_left_behind(
+    history: History,
+    tree: bytes,
+    changes: Sequence[Change],
+    others: Sequence[Change],
+    budget: RenameBudget,
+) -> dict[bytes, LeftBehind]:
+    """Finds the files that one side's changes `others` add to folders that the other side's
+    `changes`, which lead to `tree`, have moved; returns them by path.
 
-
-def added_to_moved_folders(
-    history: History, tree: bytes, folders: Collection[bytes], others: Sequence[Change]
-) -> dict[bytes, list[bytes]]:
-    """Finds the files that one side of a merge (`others`) adds to `folders` that the other side
-    renamed, so that its `tree` lacks them; returns their paths by folder.
+    As in git, a folder has moved if it is gone, and some of its files were renamed.
     """
-    found: dict[bytes, list[bytes]] = defaultdict(list)
-    for path in (change.path for change in others if folders and change.old is None):
-        folder = next((one for one in folders_above(path) if one in folders), None)
-        if folder and history.entry(tree, folder.split(b"/")) is None:
-            found[folder].append(path)
+    added = [change.path for change in others if change.old is None]
+    deleted = [change for change in changes if change.new is None]
+    shared = folders_of(added) & folders_of(change.path for change in deleted)
+    gone = {folder for folder in shared if not _has_folder(history, tree, folder)}
+    if not gone:
+        return {}
+
+    inside = (change for change in deleted if not gone.isdisjoint(folders_above(change.path)))
+    as_edits = {change.path: Change(change.old, change.old) for change in inside}
+    moves = find_moves(history, tree, changes, as_edits, budget)
+    moved = _new_folders(moves, gone)
+
+    found = {}
+    got_files = gone.intersection(map(_folder, added))
+    for path in added:
+        if folder := next((one for one in folders_above(path) if one in moved), None):
+            new_folder, is_certain = moved[folder]
+            new_path = (new_folder + path.removeprefix(folder)).removeprefix(b"/")
+            is_conflict = not got_files.isdisjoint([folder, *folders_above(folder)])
+            found[path] = LeftBehind(folder, new_path, is_certain, is_conflict)
     return found
 
 
-def renamed_folder_conflict(
-    objects: NewObjects, ancestor: bytes, ours: bytes, theirs: bytes, merged: bytes
-) -> bytes | None:
-    """Returns a folder that one side of a merge renamed, but that still exists in the tree `merged`
-    because the other side added files to it. git reports that as a conflict.
+def _new_folders(
+    moves: Mapping[bytes, Move], folders: Collection[bytes]
+) -> dict[bytes, tuple[bytes, bool]]:
+    """Returns where most of the renamed files of each of `folders` went, and whether that is
+    certain. The rename of a/x/f to b/x/f counts for a/x and for a, but one to b/y/f only for a/x.
     """
-    history = objects.history
+    sure: dict[bytes, Counter[bytes]] = defaultdict(Counter)
+    unsure: dict[bytes, Counter[bytes]] = defaultdict(Counter)
+    for path, move in moves.items():
+        counts = sure if move.is_certain else unsure
+        for old, new in zip(folders_above(path), folders_above(move.targets[0].path), strict=False):
+            if old in folders:
+                counts[old][new] += 1
+            if _name(old) != _name(new):
+                break
 
-    def has(tree: bytes, folder: bytes) -> bool:
-        return history.entry(tree, folder.split(b"/")) is not None
+    found = {}
+    for old, places in (unsure | sure).items():
+        (new, most), (_, second) = [*places.most_common(2), (b"", 0)][:2]
+        found[old] = new, old in sure and most > second
+    return found
 
-    # Whichever side moved the folder, they have added or removed a file in it.
-    paths = (c.path for c in objects.changes(ancestor, theirs) if not (c.old and c.new))
-    above = {folder for path in paths for folder in folders_above(path) if folder}
-    for side in ours, theirs:
-        gone = {f for f in above if has(ancestor, f) and not has(side, f) and has(merged, f)}
-        if not gone:
-            continue
-        changes = objects.changes(ancestor, side)
-        inside = (c for c in changes if not gone.isdisjoint(folders_above(c.path)))
-        edits = {c.path: Change(c.old, c.old) for c in inside}
-        moves = find_moves(history, side, changes, edits, RenameBudget())
-        moved = moved_folders(changes).union(*map(folders_above, moves))
-        if gone & moved:
-            return min(gone & moved)
-    return None
+
+def _has_folder(history: History, tree: bytes, folder: bytes) -> bool:
+    entry = history.entry(tree, folder.split(b"/"))
+    return entry is not None and entry[0] == FOLDER
 
 
 class _Search:
@@ -271,8 +292,7 @@ class _Search:
         if folder not in folders:
             return []
         sure, unsure = folders[folder]
-        entry = self._history.entry(self._tree, folder.split(b"/")) if folder else None
-        if not folder or (entry is not None and entry[0] == FOLDER):
+        if not folder or _has_folder(self._history, self._tree, folder):
             return []
         (first, most), (_, second) = [*sure.most_common(2), (b"", 0), (b"", 0)][:2]
         if most > second + sum(unsure.values()):
@@ -376,6 +396,12 @@ def _name(path: bytes) -> bytes:
 
 def _folder(path: bytes) -> bytes:
     return path.rpartition(b"/")[0]
+
+
+def folders_of(paths: Iterable[bytes]) -> set[bytes]:
+    """Returns all folders above the paths, without the root."""
+    parents = set(map(_folder, paths))
+    return parents.union(*map(folders_above, parents)) - {b""}
 
 
 def folders_above(path: bytes) -> Iterator[bytes]:

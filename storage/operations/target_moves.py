@@ -14,10 +14,9 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.operations.moves import (
     Move,
     RenameBudget,
-    added_to_moved_folders,
     find_moves,
     folders_above,
-    moved_folders,
+    folders_of,
 )
 
 
@@ -87,12 +86,10 @@ class TargetMoves:
         which one rebased commit `changes`, to speed up its three-way merge; None if the merge must
         compare the whole trees.
         """
-        at, touched = self.at, {change.path: change for change in changes}
-        if not all(at(theirs, folder) for folder in moved_folders(changes)):
-            return None  # we may have added files there
-        above = {one for c in changes if c.old is None for one in folders_above(c.path)}
-        if any(at(ancestor, one) and not (at(ours, one) or at(self._start, one)) for one in above):
-            return None  # we may have moved a folder that `start` lacks
+        if self._may_leave_behind(ancestor, ours, theirs, changes):
+            return None
+
+        touched = {change.path: change for change in changes}
         only = ExactPaths([*touched, *filter(None, map(self.new_paths.get, touched))])
         mine = changed_paths(self._history, ancestor, ours, only)
         added = {change.path: change.new for change in mine if change.old is None}
@@ -104,20 +101,18 @@ class TargetMoves:
             moves[path] = Move((new,), is_certain=True)
         return mine, moves
 
-    def added_to_moved_folders(
-        self, ancestor: bytes, changes: Sequence[Change]
-    ) -> dict[bytes, list[bytes]]:
-        """Returns, by folder, the files that a rebased commit's `changes` add to folders that the
-        target branch has renamed.
-        """
-        above = {one for c in changes if c.old is None for one in folders_above(c.path)}
-        gone = {one for one in above if self.at(self._start, one) and not self.at(self._onto, one)}
-        moved = {one for one in gone if self.at(ancestor, one) and one in self._folders}
-        return added_to_moved_folders(self._history, self._onto, moved, changes)
+    def _may_leave_behind(
+        self, ancestor: bytes, ours: bytes, theirs: bytes, changes: Sequence[Change]
+    ) -> bool:
+        """Returns whether one side may have added a file to a folder that the other has moved."""
+        at = self.at
+        grown = folders_of(change.path for change in changes if change.old is None)
+        if any(at(ancestor, folder) and not at(ours, folder) for folder in grown):
+            return True
 
-    @functools.cached_property
-    def _folders(self) -> set[bytes]:
-        return moved_folders(self._diff(self._start, self._onto))
+        shrunk = folders_of(change.path for change in changes if change.new is None)
+        gone = (folder for folder in shrunk if not at(theirs, folder))
+        return any(at(ours, folder) not in (None, at(ancestor, folder)) for folder in gone)
 
     def _find(self, before: bytes, after: bytes, paths: Iterable[bytes]) -> dict[bytes, bytes]:
         """Returns the new path of each of `paths` that has moved for certain."""

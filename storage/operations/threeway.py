@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.storage.git.objects.tree_modes import FOLDER
-from quorepo.storage.history.diff.changed_paths import Side
+from quorepo.storage.history.diff.changed_paths import Change, Side
 from quorepo.storage.history.files.attributes import Attributes
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
@@ -31,11 +32,12 @@ from quorepo.storage.operations.content_merges import ContentMerger
 from quorepo.storage.operations.edited_tree import Entry
 from quorepo.storage.operations.line_merges import merge_lines
 from quorepo.storage.operations.moves import (
+    LeftBehind,
     Move,
     RenameBudget,
-    added_to_moved_folders,
+    find_left_behind,
     find_moves,
-    moved_folders,
+    folders_above,
 )
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import rewritten
@@ -52,15 +54,23 @@ _Sides = list[Entry | None]  # of the ancestor, ours, theirs
 
 
 class ThreeWay:
-    """Merges trees three-way, path by path. One instance does all merges of an operation."""
+    """Merges trees three-way, path by path. One instance does all merges of an operation.
+
+    With `checks_folders`, a new file in a moved folder is a conflict where it is one for git.
+    Otherwise it stays, with a warning.
+    """
 
     def __init__(
-        self, objects: NewObjects, contents: ContentMerger, file_rules: Sequence[FileRule] = ()
-    ) -> None:
+        self, objects: NewObjects, contents: ContentMerger, file_rules: Sequence[FileRule] = (), *,
+        checks_folders: bool = False,
+    ) -> None:  # fmt: skip
         self.warnings: list[str] = []  # of all calls of `merge`
         self._objects = objects
         self._contents = contents
         self._budget = RenameBudget()
+        self._folder_budget = RenameBudget()  # so that no edit conflicts because of that search
+        self._checks_folders = checks_folders
+        self._moved_folders: set[bytes] = set()  # in which a merge has left files
         self._file_rules = file_rules
         self._carried: dict[CarriedEdit, str] = {}  # the last merge's prohibited edits
         self._carried_in_bases: list[CarriedEdit] = []
@@ -84,7 +94,11 @@ class ThreeWay:
         """
         merge = _Merge(self._objects, self._contents, ours, ours, is_base=False)
         tree = merge.run(ancestor, theirs, self._budget, known)
-        self.warnings += merge.warnings
+        left = merge.left_behind(theirs, self._folder_budget)
+        stopping = {p: one for p, one in left.items() if one.is_conflict and self._checks_folders}
+        merge.refuse_left_behind(stopping)
+        self._moved_folders.update(one.folder for p, one in left.items() if p not in stopping)
+        self._warn_of_folders({*left, *merge.added(_THEIRS)} - stopping.keys())
 
         edits = merge.carried_edits(moved or {}) + self._deciding(ours, theirs)
         self._carried = prohibited(self._file_rules, edits)
@@ -119,6 +133,19 @@ class ThreeWay:
         if self._carried:
             raise refusal(self._carried)
 
+    def _warn_of_folders(self, added: set[bytes]) -> None:
+        """Warns of the `added` files that stay in a moved folder. In a rebase, the first such file
+        brings the folder back, so later merges would not find the move themselves."""
+        found = defaultdict(list)
+        for path in sorted(added) if self._moved_folders else ():
+            if folder := next((f for f in folders_above(path) if f in self._moved_folders), None):
+                found[folder].append(path)
+        self.warnings += [
+            f"one side moved the folder {shown(folder)}, but what the other side added stays "
+            f"there: {named(paths)}"
+            for folder, paths in found.items()
+        ]
+
     def _deciding(self, ours: bytes, theirs: bytes) -> list[CarriedEdit]:
         """Returns the edits in the merged bases that can decide between the sides' versions.
 
@@ -140,7 +167,7 @@ class _Merge:
         is_base: bool,
     ) -> None:  # fmt: skip
         self.conflicts: dict[bytes, Conflict] = {}
-        self.warnings: list[str] = []
+        self._changes: dict[int, Sequence[Change]] = {}  # by side
         self._moves: list[tuple[bytes, Move]] = []
         self._history = objects.history
         self._work_tree = work_tree
@@ -152,6 +179,7 @@ class _Merge:
         self._before: dict[bytes, Entry | None] = {}  # what ours has
         self._old_paths: dict[tuple[bytes, int], bytes] = {}  # by new path and the unmoved side
         self._refused: set[bytes] = set()
+        self._alternatives: set[bytes] = set()  # where a side's new file of a moved folder can go
         self._moved_alike: dict[tuple[int, int], bool] = {}
         self._results: dict[bytes, Entry | None] = {}
 
@@ -169,7 +197,8 @@ class _Merge:
         of_ours = narrowed[0] if narrowed else self._objects.changes(ancestor, ours)
 
         # A side that did not change a path has the ancestor's entry.
-        for side, changes in ((_OURS, of_ours), (_THEIRS, of_theirs)):
+        self._changes = {_OURS: of_ours, _THEIRS: of_theirs}
+        for side, changes in self._changes.items():
             for change in changes:
                 sides = self._paths.setdefault(change.path, [_entry(change.old)] * 3)
                 sides[side] = _entry(change.new)
@@ -185,20 +214,6 @@ class _Merge:
             self._follow(path, mine.get(path), others.get(path))
         self._resolve()
 
-        left = (
-            {}
-            if narrowed
-            else added_to_moved_folders(history, ours, moved_folders(of_ours), of_theirs)
-        )
-        if known:
-            left |= known.added_to_moved_folders(ancestor, of_theirs)
-        left |= added_to_moved_folders(history, theirs, moved_folders(of_theirs), of_ours)
-        self.warnings = [
-            f"one side moved the folder {shown(folder)}, but what the other side added stays "
-            f"there: {named(paths)}"
-            for folder, paths in left.items()
-        ]
-
         tree, in_the_way = self._written()
         for path in in_the_way:
             if self._is_base:  # as in git, so that the outer merge sees what each side did with it
@@ -207,6 +222,49 @@ class _Merge:
         if in_the_way and self._is_base:
             tree, _ = self._written()
         return tree
+
+    def added(self, side: int) -> list[bytes]:
+        """Returns the paths that a side has added, after `run`."""
+        return [change.path for change in self._changes[side] if change.old is None]
+
+    def left_behind(self, theirs: bytes, budget: RenameBudget) -> dict[bytes, LeftBehind]:
+        """Returns the new files of both sides in folders that the other has moved, after `run`."""
+        of_ours, of_theirs = self._changes[_OURS], self._changes[_THEIRS]
+        found = find_left_behind(self._history, self._ours, of_ours, of_theirs, budget)
+        return found | find_left_behind(self._history, theirs, of_theirs, of_ours, budget)
+
+    def refuse_left_behind(self, left: Mapping[bytes, LeftBehind]) -> None:
+        """Records a conflict for each file in `left`, after `run`.
+
+        As in git, the conflict is at the file's new path, so that choosing its side moves it. If
+        that path is uncertain or taken, or the file conflicts anyway, it is where the file is.
+        """
+        claims = Counter(one.new_path for one in left.values())
+        for path, one in left.items():
+            place, other = path, one.new_path
+            is_free = claims[other] == 1 and not self._is_taken(other)
+            if is_free:
+                self._paths[other] = self._paths[path]
+                self._alternatives |= {path, other}
+
+            if path not in self.conflicts:
+                if is_free and one.is_certain:
+                    place, other = other, place
+                self._refuse_at(path, place)
+            self.conflicts[place] = dataclasses.replace(self.conflicts[place], other_path=other)
+
+    def _refuse_at(self, path: bytes, place: bytes) -> None:
+        """Takes a new file out of the result, and records a conflict for it at `place`."""
+        merged = self._results[path]
+        self._results[path] = None
+        self._refuse(place, Kind.RENAME, None)
+
+        # If both sides have the file, one has renamed it. Choosing its place must lose no edit.
+        sides = self._paths[path]
+        sides[_OURS:] = [side and merged for side in sides[_OURS:]]
+
+    def _is_taken(self, path: bytes) -> bool:
+        return path in self._paths or self._history.entry(self._ours, path.split(b"/")) is not None
 
     def ambiguous_moves(self) -> list[tuple[list[bytes], list[bytes]]]:
         """The old paths that conflict, in groups with their possible new paths, after `run`."""
@@ -236,7 +294,8 @@ class _Merge:
         The `carried` paths may have a resolution too, as if they conflicted.
         """
         new_paths = {path for _, news in self.ambiguous_moves() for path in news}
-        optional = carried.intersection(one.path for one in resolved.resolutions)
+        new_paths.update(one.other_path for one in self.conflicts.values() if one.other_path)
+        optional = (carried | self._alternatives) & {one.path for one in resolved.resolutions}
         resolved.check_paths(self.conflicts.keys() | optional, new_paths)
         for resolution in resolved.resolutions:
             self._results[resolution.path] = self._chosen(resolution, resolved.allow_markers)

@@ -48,21 +48,14 @@ class TryMerge(Query[Trial]):
 
     def answer(self, history: History) -> Trial:
         """Merges two commits without storing the result, for a comparison to show."""
-        return self._trial(history, checks_folders=True)
-
-    def _trial(self, history: History, *, checks_folders: bool) -> Trial:
         objects = NewObjects(history.objects)
-        merge = Merge(self.base, self.head, "any", NOBODY, NOBODY, b"")
-        merge.checks_folders = checks_folders
+        merge = Merge(self.base, self.head, "any", NOBODY, NOBODY, b"", checks_folders=True)
         try:
             found = check_merge(objects, merge, self.folder)
         except Rejected as refusal:
             if refusal.reason != Rejected.reason:  # a limit or a failure, and no fault of the merge
                 raise
-            is_move = refusal.metadata.get("needs_field") == "ignore_folder_moves"
-            trial = self._trial(history, checks_folders=False) if is_move else Trial()
-            trial.warnings.insert(0, f"the API refuses this merge, because {refusal.message}")
-            return trial
+            return Trial(warnings=[f"the API refuses this merge, because {refusal.message}"])
 
         if isinstance(found, Conflicts):
             return Trial(None, found.count, found.first[:_CONFLICTS_MAX], found.warnings)

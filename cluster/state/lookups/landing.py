@@ -5,7 +5,7 @@ them; see machine/landing.py.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from quorepo.cluster.state.machine.schema.row_checks import check_rows
@@ -58,11 +58,19 @@ def landed_among(
 
 def former_tips_of(
     connection: sqlite3.Connection, repository_id: str, branch: bytes
-) -> Iterator[bytes]:
-    """Returns the branch's former tips. Reads the repository's history."""
+) -> dict[bytes, bool]:
+    """Maps the branch's former tips to whether it left them by its deletion, the newest first. A
+    tip that it left several times counts for the last. Reads the repository's history.
+    """
     check_rows(connection, "ref_changes", repository_id)
-    query = "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
-    return (oid for (oid,) in connection.execute(query, (repository_id, branch)) if oid)
+    query = (
+        "SELECT old_oid, new_oid FROM ref_changes WHERE repository_id = ? AND name = ?"
+        " AND old_oid IS NOT NULL ORDER BY counter DESC, position DESC"
+    )
+    found: dict[bytes, bool] = {}
+    for old, new in connection.execute(query, (repository_id, branch)):
+        found.setdefault(old, new is None)
+    return found
 
 
 def former_tips(

@@ -87,7 +87,10 @@ def conflict_lines(conflicts: Sequence[Conflict]) -> str:
 
 def _marked(conflict: Conflict) -> Iterator[str]:
     path, closing = conflict.path.decode(errors="backslashreplace"), b""
-    if not conflict.text:
+    if other := conflict.other_path.decode(errors="backslashreplace"):
+        side = "theirs" if conflict.their_oid else "ours"
+        yield f"{path} is new in a moved folder, and may belong at {other}; side {side} keeps it\n"
+    elif not conflict.text:
         yield f"{path} ({conflict.kind}) has no lines to show: {conflict.no_text}\n"
     for number, line in enumerate(io.BytesIO(conflict.text), 1):
         if not closing and (opening := re.match(rb"<{7,} ", line)):

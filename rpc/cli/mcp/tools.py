@@ -336,7 +336,10 @@ class Writes:
         as the error shows it. Set accept_protected_files only if the user has approved them.
         """
         check = functools.partial(
-            self.client.operations.merge_check, repository, source_repository=source_repository
+            self.client.operations.merge_check,
+            repository,
+            source_repository=source_repository,
+            ignore_folder_moves=ignore_folder_moves,
         )
 
         def read(path: str) -> bytes:

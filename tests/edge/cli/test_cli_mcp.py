@@ -119,6 +119,26 @@ async def test_an_agent_handles_modes_long_lines_and_conflicts(client, endpoint,
         assert "NOT_FOUND" in await call("read_file", path="wide", fails=True)
 
 
+async def test_an_agent_takes_a_new_file_along_with_its_folder(client, endpoint, team, tmp_path):
+    client.repositories.create(app := f"{team}/app", default_branch="main")
+    async with connect(endpoint, tmp_path) as agent:
+        call = caller(agent, app)
+
+        async def commit(branch, files, **more):
+            return (await call("commit", branch=branch, message="M", files=files, **more))["commit"]
+
+        await commit("main", {"old/a": "a\n"})
+        theirs = await commit("side", {"old/b": "b\n"}, start="main")
+        ours = await commit("main", {"old/a": None, "new/a": "a\n"})
+        conflict = await call("merge", branch="main", source="side", fails=True)
+        assert "new/b is new in a moved folder, and may belong at old/b; side theirs" in conflict
+        resolutions = [{"path": "new/b", "side": "theirs"}]
+        await call(
+            "merge", branch="main", source=theirs, expected_oid=ours, resolutions=resolutions
+        )
+        assert (await call("read_file", path="new/b"))["text"] == "b\n"
+
+
 async def test_read_only_has_no_writes_and_a_wrong_token_reads_nothing(endpoint, tmp_path):
     async with connect(endpoint, tmp_path, "--read-only", token="x" * 40) as agent:
         assert not WRITES & {tool.name for tool in (await agent.list_tools()).tools}

@@ -6,6 +6,7 @@ import dataclasses
 import uuid
 
 import pytest
+from support.cli import runner
 from support.git import clone, git, refs_of
 
 from quorepo import errors
@@ -238,19 +239,48 @@ def revert_a_copy(client, path):
 def test_a_new_file_stays_in_a_moved_folder_only_on_request(client, path, refs):
     move_a_folder(client, path)
     before, calls = refs(), client.operations
-    assert "moved the folder 'old'" in calls.merge_check(path, "main", "topic").refusal
     assert calls.merge_check(path, "main", "topic", ignore_folder_moves=True).clean
     for call, arguments, options in (
         (calls.merge, ("main", "topic"), {"author": ADA}),
         (calls.cherry_pick, ("main", "topic"), {"committer": BOT}),
         (calls.rebase, ("topic", "main"), {"committer": BOT}),
     ):
-        with pytest.raises(errors.ApiError) as refused:
+        with pytest.raises(errors.MergeConflict) as refused:
             call(path, *arguments, **options)
         assert refused.value.metadata["needs_field"] == "ignore_folder_moves"
+        assert refused.value.conflicts == calls.merge_check(path, "main", "topic").conflicts
         call(path, *arguments, **options, to_ref=REF, ignore_folder_moves=True)
         assert client.blobs.file(path, "old/2.sql", REF).data == b"two\n"
     assert refs().items() >= before.items()
+
+
+@pytest.mark.parametrize("operation", ["merge", "cherry-pick", "revert"])
+def test_a_new_file_in_a_moved_folder_is_a_conflict_that_its_side_resolves(client, path, operation):
+    move_a_folder(client, path)
+    calls, source, side, places = client.operations, "topic", "theirs", ("new/2.sql", "old/2.sql")
+    if operation == "revert":  # moves the folder back
+        source, side, places = client.commits.get(path, "main").oid, "ours", places[::-1]
+        commit(client, path, "main", FileAction("write", "new/2.sql", b"two\n"))
+
+    check = calls.merge_check(path, "main", source, operation=operation)
+
+    [one] = check.conflicts
+    assert (one.kind, one.path.decode(), one.other_path.decode()) == ("rename", *places)
+    resolved = Resolved(check.our_commit_oid, check.their_commit_oid, [Resolution(one.path, side)])
+    who = {"committer": BOT} if operation == "cherry-pick" else {"author": BOT}
+    getattr(calls, operation.replace("-", "_"))(path, "main", source, resolved=resolved, **who)
+    assert client.blobs.file(path, places[0], "main").data == b"two\n"
+    with pytest.raises(errors.NotFound):
+        client.blobs.file(path, places[1], "main")
+
+
+def test_the_merge_command_names_both_paths_and_its_option(client, endpoint, path, tmp_path):
+    move_a_folder(client, path)
+    run, merge = runner(tmp_path, endpoint), ("merge", path, "main", "--from", "topic")
+    told = run(*merge, "--author", "Ada <a@b.c>").stderr
+    assert "conflict: new/2.sql (a folder has moved; or old/2.sql)" in told
+    assert "--ignore-folder-moves" in told
+    assert run(*merge, "--author", "Ada <a@b.c>", "--ignore-folder-moves").exit_code == 0
 
 
 def test_a_revert_leaves_a_file_in_a_moved_folder_only_on_request(client, path):

@@ -163,8 +163,7 @@ def test_conflicts_and_several_bases_are_named(site):
 
 def test_the_warnings_of_a_merge_are_shown(site):
     moved = words(site.get("folder...adds"))
-    assert "refuses this merge, because one side moved the folder 'dir'" in moved
-    assert "stays there: 'dir/new.txt'" in moved
+    assert re.search(r"1 conflict.*/new.txt or dir/new.txt ?: new in a moved folder", moved)
     assert re.search("before you merge: .*'readme'", words(site.get("main...two-cases")))
     assert "would break every clone" in words(site.get("main...no-clones"))
     assert "before you merge" not in words(site.get("main...plain"))

@@ -24,6 +24,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.history.revisions import AmbiguousObject
+from quorepo.storage.operations.conflicts import folder_note
 from quorepo.v1 import errors_pb2
 
 DOMAIN = "quorepo"
@@ -72,13 +73,18 @@ class MergeConflicted(Rejected):
     reason = "MERGE_CONFLICT"
 
     def __init__(self, detail: errors_pb2.MergeConflict) -> None:
-        first = _text(detail.conflicts[0].path)
+        first = detail.conflicts[0]
+        place = repr(_text(first.path)) + folder_note(first.other_path)
         more = f" and {detail.conflict_count - 1} more" if detail.conflict_count > 1 else ""
         super().__init__(
-            f"commit {detail.commit_oid} conflicts in {first!r}{more}",
+            f"commit {detail.commit_oid} conflicts in {place}{more}",
             unchanged=True,
             next_step="resolve it in a clone and push, or (not for a rebase) send resolutions",
         )
+        if all(one.other_path and one.kind == detail.KIND_RENAME for one in detail.conflicts):
+            self.next_step += ", or set ignore_folder_moves to leave new files in the old folder"
+            self.metadata["needs_field"] = "ignore_folder_moves"
+
         self.detail = errors_pb2.MergeConflict(
             conflict_count=detail.conflict_count,
             commit_oid=detail.commit_oid,

@@ -126,13 +126,13 @@ def test_a_rebase_remembers_a_rename_after_the_two_files_have_ceased_to_be_alike
     assert history.files(tip) == {"new": edited + added}
 
 
-def test_a_rebase_does_not_warn_of_a_moved_folder_that_the_target_still_has(history):
+def test_a_folder_has_moved_once_a_rebase_has_removed_its_last_file(history):
     stays = {"src/stays": b"s\n"}
     onto, first = history.forked({"src/f": TEXT} | stays, {"lib/f": TEXT} | stays, {"src/f": TEXT})
     second = history.commit({"src/f": EARLY, "src/new": b"n\n"}, first)
     tip, answer = history.combine(rebase(second, onto))
     assert history.files(tip) == {"lib/f": EARLY, "src/new": b"n\n"}
-    assert "warnings" not in answer
+    assert "stays there: 'src/new'" in answer["warnings"][0]
 
 
 def test_a_warning_names_all_files_that_may_have_moved_to_the_same_paths(history):

@@ -25,6 +25,7 @@ def conflict_message(found: Conflicts, ours: bytes) -> errors_pb2.MergeConflict:
         ancestor_oid, our_oid, their_oid = ((side or b"").hex() for side in conflict.sides)
         detail.conflicts.add(
             path=conflict.path,
+            other_path=conflict.other_path,
             ancestor_oid=ancestor_oid,
             our_oid=our_oid,
             their_oid=their_oid,

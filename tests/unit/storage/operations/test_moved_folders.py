@@ -1,0 +1,112 @@
+"""A new file in a folder that the other side of a merge has moved. git says which ones conflict."""
+
+import pytest
+from support.repositories.small_histories import EXECUTABLE, SmallHistory, merge, pick, rebase, text
+
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.operations.conflicts import Resolution, Resolved
+from quorepo.storage.operations.merging import Conflicts
+
+A, B, C, NEW = (b"%b\n" % (name * 30) for name in (b"a", b"b", b"c", b"n"))
+CASES = {  # the base, the side that moves, the new file, and its conflict's two paths
+    "moved": ({"old/a": A}, {"new/a": A}, "old/n", ("new/n", "old/n")),
+    "moved and edited": ({"old/a": text()}, {"new/b": text(n2="x")}, "old/n", ("new/n", "old/n")),
+    "moved up": ({"t/unit/a": A}, {"t/a": A}, "t/unit/n", ("t/n", "t/unit/n")),
+    "moved to the root": ({"old/a": A}, {"a": A}, "old/n", ("n", "old/n")),
+    "moved with its subfolder": ({"old/x/a": A}, {"new/x/a": A}, "old/n", ("new/n", "old/n")),
+    "most files decide": (
+        {"old/a": A, "old/b": B, "old/c": C},
+        {"few/a": A, "new/b": B, "new/c": C},
+        "old/n",
+        ("new/n", "old/n"),
+    ),
+    "split": ({"old/a": A, "old/b": B}, {"x/a": A, "y/b": B}, "old/n", ("old/n", "x/n")),
+    "equal files": (
+        {"old/a": A, "old/b": A},
+        {"new/c": A, "new/d": A},
+        "old/n",
+        ("old/n", "new/n"),
+    ),
+    "new path taken": ({"old/a": A}, {"new/a": A, "new/n": B}, "old/n", ("old/n", "new/n")),
+    "unrelated files of one name": ({"old/index": A}, {"new/index": B}, "old/n", None),
+    "only an empty file reappears": ({"old/a": A, "old/e": b""}, {"new/e": b""}, "old/n", None),
+    "only its subfolder moved": ({"old/x/a": A}, {"new/a": A}, "old/n", None),
+    "a file stays": ({"old/a": A, "old/b": B}, {"new/a": A, "old/b": B}, "old/n", None),
+    "only a new subfolder": ({"old/a": A}, {"new/a": A}, "old/x/n", None),
+}
+
+
+@pytest.fixture
+def history(tmp_path):
+    return SmallHistory(tmp_path)
+
+
+def combine(history, operation):
+    operation.checks_folders = True
+    return history.combine(operation)
+
+
+def resolve(history, sides, *resolutions):
+    resolved = Resolved([Resolution(*one) for one in resolutions])
+    return history.files(combine(history, merge(*sides, resolved=resolved))[0])
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_new_file_conflicts_where_it_does_for_git(history, case):
+    base, moved, path, places = CASES[case]
+    sides = history.forked(base, moved, base | {path: NEW})
+    for ours, theirs in sides, sides[::-1]:
+        for operation in merge(ours, theirs), pick(ours, theirs), rebase(theirs, ours):
+            made = combine(history, operation)
+            if places:
+                [one] = made.first
+                assert (one.kind, one.path.decode(), one.other_path.decode()) == ("rename", *places)
+            else:
+                assert history.files(made[0]) == moved | {path: NEW}
+                assert ("warnings" in made[1]) == (case == "only a new subfolder")
+        assert (history.merge_of_git(ours, theirs) is None) == isinstance(made, Conflicts)
+
+
+def test_resolutions_move_keep_or_drop_the_file(history):
+    script, moved = (EXECUTABLE, NEW), {"new/a": A}
+    forked = history.forked({"old/a": A}, moved, {"old/a": A, "old/n": script})
+    for sides, adder in (forked, "theirs"), (forked[::-1], "ours"):
+        move, keep = (b"new/n", adder), (b"old/n", adder)
+        drop = b"new/n", "delete"
+        assert resolve(history, sides, move) == moved | {"new/n": script}
+        assert resolve(history, sides, move, (b"old/n", "delete")) == moved | {"new/n": script}
+        assert resolve(history, sides, drop, keep) == moved | {"old/n": script}
+        assert resolve(history, sides, drop) == moved
+        edit = b"new/n", "content", B
+        assert resolve(history, sides, edit) == moved | {"new/n": (EXECUTABLE, B)}
+        with pytest.raises(InvalidArgument, match="missing for 'new/n'"):
+            resolve(history, sides, keep)
+
+
+def test_a_side_cannot_be_chosen_for_a_new_path_that_has_another_file(history):
+    base, moved = {"old/a": A, "new/n": B}, {"new/a": A, "new/n": B}
+    sides = history.forked(base, moved, base | {"old/n": NEW})
+    drop = b"old/n", "delete"
+    assert resolve(history, sides, (b"old/n", "theirs")) == moved | {"old/n": NEW}
+    assert resolve(history, sides, drop, (b"new/n", "content", C)) == moved | {"new/n": C}
+    with pytest.raises(InvalidArgument, match="only content"):
+        resolve(history, sides, drop, (b"new/n", "theirs"))
+
+
+def test_two_new_files_for_one_new_path_conflict_where_they_are(history):
+    base = {"x/a": A, "y/b": B}
+    sides = history.forked(base, {"new/a": A, "new/b": B}, base | {"x/n": NEW, "y/n": C})
+    found = [(one.path, one.other_path) for one in combine(history, merge(*sides)).first]
+    assert found == [(b"x/n", b"new/n"), (b"y/n", b"new/n")]
+
+
+@pytest.mark.parametrize("side", ["ours", "theirs"])
+def test_a_file_that_was_renamed_into_the_folder_keeps_both_edits(history, side):
+    ours, theirs = {"new/a": A, "f": text(n2="x")}, {"old/a": A, "old/f": text(n17="y")}
+    sides = history.forked({"old/a": A, "f": text()}, ours, theirs)
+    assert resolve(history, sides, (b"new/f", side)) == {"new/a": A, "new/f": text(n2="x", n17="y")}
+
+
+def test_a_new_file_is_listed_beside_other_conflicts(history):
+    sides = history.forked({"old/a": A}, {"new/a": A, "f": B}, {"old/a": A, "old/n": NEW, "f": C})
+    assert [one.path for one in combine(history, merge(*sides)).first] == [b"f", b"new/n"]
