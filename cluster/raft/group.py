@@ -35,7 +35,6 @@ requests (`commands.submit`, `reads.submit_read`), calls `turn`, syncs the journ
 from __future__ import annotations
 
 import logging
-import math
 import random
 from collections.abc import Callable, Mapping
 from typing import Any, assert_never
@@ -385,7 +384,6 @@ class RaftGroup:
         if more:
             return engine.now
         return min(
-            self.replication.commit_due_at if engine.is_leader else math.inf,
             self.appending.packs_wake_at(),
             self.commands.hand_over_at,
             self.reads.reads_wake_at(),

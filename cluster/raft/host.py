@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 # Indexes change with every step, so the published status may lag by this long. Changes of the
 # leader, the connections and the members are published immediately.
-_STATUS_INTERVAL_S = 0.02
+_STATUS_INTERVAL_S = 0.1
 
 
 class RaftHost:
@@ -466,7 +466,7 @@ class RaftHost:
 
     def status(self, group: int) -> GroupStatus:
         """Returns this replica's latest view of a Raft group: its role, the leader and the indexes.
-        Indexes may lag by 20 ms, leadership not. Thread-safe.
+        Indexes may lag by 100 ms, leadership not. Thread-safe.
         """
         return self._status.get(group)
 

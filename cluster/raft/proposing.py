@@ -49,7 +49,7 @@ _HANDED_OVER_BYTES_PER_TURN_MAX = 4 * 1024 * 1024
 
 # If no request waits, a replica collects entries for this long and applies them together, because
 # an SQLite transaction costs as much as many entries in it.
-_UNAWAITED_S = 0.05
+_UNAWAITED_S = 0.15
 _UNAWAITED_ENTRIES_MAX = 64
 
 
@@ -361,7 +361,8 @@ class Commands:
         """Whether committed entries may wait to be applied together with later entries."""
         engine = self._engine
         awaited = self._waiting or self._forwarded or self._reads.has_reads()
-        if awaited or engine.commit_index - engine.handed_over > _UNAWAITED_ENTRIES_MAX:
+        batch_max = min(_UNAWAITED_ENTRIES_MAX, engine.config.apply_backlog_max)
+        if awaited or engine.commit_index - engine.handed_over > batch_max:
             return False
         if self.hand_over_at == math.inf:
             self.hand_over_at = engine.now + _UNAWAITED_S

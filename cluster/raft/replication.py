@@ -7,8 +7,8 @@ follower refuses the next heartbeat at the latest. A reply states only what was 
 follower in this term, so late and repeated replies do no harm (defects S1, S4, S6).
 
 A new commit index travels with the next entries. If there are none, a follower with a waiting
-request gets it immediately, and the others a moment later: an extra message and reply for each
-follower would be half the cost of a small write.
+request gets it immediately, and the others with the next heartbeat: an extra message and reply for
+each follower would be half the cost of a small write.
 """
 
 from __future__ import annotations
@@ -34,8 +34,6 @@ _APPEND_ENTRIES_MAX = 256  # small entries cost time by their number, not by the
 # Appends in flight after a follower waited for a pack; each answered append allows one more. It
 # discards all that follow the next missing pack, and full windows of those would overflow the link.
 _WINDOW_AFTER_WAIT = 4
-# How long the leader may delay a new commit index for a follower where no request waits.
-_COMMIT_DELAY_S = 0.02
 
 
 class Flow(enum.Enum):
@@ -96,7 +94,6 @@ class Replication:
         self.progress: dict[Node, Progress] = {}
         self.peers: list[Node] = []  # other voters and learners, in a fixed order
         self.has_more_to_send = False
-        self.commit_due_at = math.inf  # when the commit index is sent without entries
 
     def begin_leading(self) -> None:
         """Resets the progress of all followers after an election (Raft, figure 2)."""
@@ -179,10 +176,6 @@ class Replication:
         self.has_more_to_send = False
         for node in self.peers:
             self._send_appends(node, heartbeat=False)
-        if not any(map(self._lacks_commit_index, self.peers)):
-            self.commit_due_at = math.inf
-        elif self.commit_due_at == math.inf:
-            self.commit_due_at = self._engine.now + _COMMIT_DELAY_S
 
     def note_awaited(self, node: Node, index: int) -> None:
         """Records that a request on `node` waits for `index`, so that the commit index is sent
@@ -191,17 +184,9 @@ class Replication:
         if (progress := self.progress.get(node)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
-    def _lacks_commit_index(self, node: Node) -> bool:
-        """Whether `node` can take a newer commit index than it was sent."""
-        progress = self.progress[node]
-        able = node in self._engine.connected and progress.flow in (Flow.PIPELINE, Flow.WAIT)
-        return able and progress.sent_commit_index < self._engine.commit_index
-
     def _owes_commit_index(self, progress: Progress) -> bool:
         """Whether the follower must get the commit index now, even without entries."""
-        sent_index = progress.sent_commit_index
-        due = sent_index < progress.awaited_index or self._engine.now >= self.commit_due_at
-        return due and sent_index < self._engine.commit_index
+        return progress.sent_commit_index < min(progress.awaited_index, self._engine.commit_index)
 
     def _send_appends(self, node: Node, *, heartbeat: bool) -> None:
         engine = self._engine

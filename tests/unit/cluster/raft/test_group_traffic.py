@@ -22,7 +22,7 @@ def test_followers_apply_soon_after_a_write_that_nobody_there_waits_for() -> Non
     cluster, leader, followers = at_rest(1)
     index = cluster.apply(leader, "unawaited").index
     assert all(node.group().engine.applied_index < index for node in followers)
-    cluster.run(0.1)
+    cluster.run(0.3)
     assert all(node.group().engine.applied_index >= index for node in followers)
 
 
