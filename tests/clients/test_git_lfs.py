@@ -2,14 +2,12 @@
 
 import hashlib
 import json
-import shlex
 import subprocess
 from urllib.parse import urlsplit
 
 import pytest
-from support.access import unique
 from support.demo import Demo
-from support.git_lfs import NEW, OLD, VERSIONS, LfsTree
+from support.git_lfs import NEW, OLD, VERSIONS, LfsTree, LfsUser, held
 from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 
@@ -42,39 +40,9 @@ def client(demo):
         yield client
 
 
-class Writer:
-    """A new user with a token and a key. Over SSH, only one command of git-lfs gets through, so
-    that git-lfs cannot fall back on the other."""
-
-    def __init__(self, demo, client, way, folder):
-        self._demo, self._way, self.key = demo, way, folder / "key"
-        folder.mkdir()
-        self.name = unique("user")
-        self._token = client.users.add(self.name, role="write").token
-        self.key_id = client.users.add_key(self.name, make_key(self.key)).id
-        other = "transfer" if way == "authenticate" else "authenticate"
-        ssh = folder / "ssh"
-        ssh.write_text(
-            f'#!/bin/sh\ncase "$*" in *git-lfs-{other}*) exit 127;; esac\n'
-            f'exec {shlex.join(ssh_command(self.key))} "$@"\n'
-        )
-        ssh.chmod(0o700)
-        self.environment = {"GIT_SSH_COMMAND": str(ssh), "GIT_SSH_VARIANT": "ssh"}
-
-    def url(self, node, path):
-        if self._way != "http":
-            return f"ssh://git@{self._demo.ssh[node]}/{path}.git"
-        address = urlsplit(self._demo.nodes[node].http).netloc
-        return f"http://{self.name}:{self._token}@{address}/{path}.git"
-
-
-def held(tree):
-    return {file.read_bytes() for file in (tree.path / ".git/lfs/objects").glob("*/*/*")}
-
-
 @pytest.mark.parametrize(("version", "way"), PAIRS)
 def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path):
-    ada, bob = (Writer(demo, client, way, tmp_path / name) for name in ("ada", "bob"))
+    ada, bob = (LfsUser(demo, client, way, tmp_path / name) for name in ("ada", "bob"))
 
     # A history from before LFS is migrated, and its first push creates the repository.
     mine = LfsTree(tmp_path / "mine", version, environment=ada.environment)
@@ -89,10 +57,10 @@ def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path
         tmp_path / "theirs", version, url=bob.url("n2", path), environment=bob.environment
     )
     assert (theirs.path / "art/old cover.psd").read_bytes() == LARGE
-    assert held(theirs) == {b"new", LARGE}
+    assert held(theirs.path / ".git") == {b"new", LARGE}
     theirs.git("remote", "set-url", "origin", bob.url("n3", path))
     theirs.git("lfs", "fetch", "--all")
-    assert held(theirs) == {b"old", b"new", LARGE}
+    assert held(theirs.path / ".git") == {b"old", b"new", LARGE}
 
     # One user's lock stops the other's lock, unlock and push.
     mine.git("lfs", "lock", "a.bin")
@@ -123,7 +91,7 @@ def test_repo_info_shows_the_clone_urls(demo, client, path):
 
 @needs_openssh
 def test_a_token_from_ssh_works_on_another_node_and_ends_with_the_key(demo, client, path, tmp_path):
-    ada = Writer(demo, client, "authenticate", tmp_path / "ada")
+    ada = LfsUser(demo, client, "authenticate", tmp_path / "ada")
     host, _, port = demo.ssh["n2"].rpartition(":")
     command = [*ssh_command(ada.key), "-p", port, host, f"git-lfs-authenticate {path} upload"]
     told = json.loads(subprocess.check_output(command))

@@ -6,12 +6,16 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
+from urllib.parse import urlsplit
 
+from support.access import unique
 from support.git import ENVIRONMENT, WorkTree, git
 from support.other_clients import installed
+from support.ssh import make_key, ssh_command
 
 OLD, NEW = VERSIONS = "3.3.0", "3.7.1"  # of Debian 12 and of conda-forge
 ATTRIBUTES = "*.bin filter=lfs diff=lfs merge=lfs -text\n"
@@ -69,3 +73,34 @@ class LfsTree(WorkTree):
     ) -> subprocess.CompletedProcess[str]:
         environment = {**self.environment, **(environment or {})}
         return super().git(*arguments, check=check, timeout_s=timeout_s, environment=environment)
+
+
+class LfsUser:
+    """A demo's new user with a token and a key. Over SSH, only one command of git-lfs gets through,
+    so that git-lfs cannot fall back on the other."""
+
+    def __init__(self, demo, client, way, folder, role="write"):
+        self._demo, self._way, self.key = demo, way, folder / "key"
+        folder.mkdir()
+        self.name = unique("user")
+        self.token = client.users.add(self.name, role=role).token
+        self.key_id = client.users.add_key(self.name, make_key(self.key)).id
+        other = "transfer" if way == "authenticate" else "authenticate"
+        ssh = folder / "ssh"
+        ssh.write_text(
+            f'#!/bin/sh\ncase "$*" in *git-lfs-{other}*) exit 127;; esac\n'
+            f'exec {shlex.join(ssh_command(self.key))} "$@"\n'
+        )
+        ssh.chmod(0o700)
+        self.environment = {"GIT_SSH_COMMAND": str(ssh), "GIT_SSH_VARIANT": "ssh"}
+
+    def url(self, node, path):
+        if self._way != "http":
+            return f"ssh://git@{self._demo.ssh[node]}/{path}.git"
+        address = urlsplit(self._demo.nodes[node].http).netloc
+        return f"http://{self.name}:{self.token}@{address}/{path}.git"
+
+
+def held(git_dir: Path) -> set[bytes]:
+    """The contents of the LFS files in a repository on this machine."""
+    return {file.read_bytes() for file in git_dir.glob("lfs/objects/*/*/*")}
