@@ -57,17 +57,19 @@ def test_the_second_run_of_the_manuals_script_changes_nothing(run, client, url):
     Path("ci.jwks").write_text(f'{{"keys": [{key}]}}')
     script = re.search(r"```sh\n(.*?)```", chapter("access.md", "Setup scripts"), re.DOTALL)[1]
 
-    # A reader may have run the examples of the rules before.
+    # A reader may have run the examples of rules, and this page's earlier ones.
     run("repo create team/app --default-branch main")
-    run("user add alice --save-token alice.token")
+    run("user add alice")
     rules = (Path(__file__).parents[3] / "docs/rules.md").read_text(encoding="utf-8")
     for line in re.findall(r"^quorepo (.*)", rules, re.MULTILINE):
         run(line)
+    run("user disable alice")
+    Path("carol.pub").write_text(make_key(Path("carol").absolute()))
 
     def state_after_a_run():
         for line in re.sub(r"https://\w+\.example", url, script).splitlines():
             run(line.removeprefix("quorepo "))
-        users = map(client.users.get, ("alice", "bob"))
+        users = map(client.users.get, ("bob", "carol"))
         return [
             [(user.create_time, user.groups, user.tokens, user.keys) for user in users],
             *(list(kind.list()) for kind in (client.repositories, client.access, client.rules)),
@@ -80,7 +82,7 @@ def test_the_second_run_of_the_manuals_script_changes_nothing(run, client, url):
     first = state_after_a_run()
     assert all(first)
     assert state_after_a_run() == first
-    assert [user.name for user in client.users.list(group="developers")] == ["alice", "bob"]
+    assert [user.name for user in client.users.list(group="developers")] == ["bob", "carol"]
     assert Path("bob.token").stat().st_mode & 0o777 == 0o600
     run("user show bob", token=Path("bob.token").read_text().strip())
 
