@@ -159,7 +159,7 @@ class Resolution(_message.Message):
     path: _builtins.bytes
     choice: Global___Resolution.Choice.ValueType
     content: _builtins.bytes
-    """stored byte for byte"""
+    """stored byte for byte; refused if it belongs in Git LFS"""
     def __init__(
         self,
         *,
@@ -342,7 +342,7 @@ class CommitFilesRequest(_message.Message):
         apply_attributes: _builtins.bool
         """Stores the contents as `git add` does: text, eol, ident and working-tree-encoding of the new commit's
         .gitattributes apply, and a file with filter=lfs goes to Git LFS. Otherwise the bytes are stored
-        exactly.
+        exactly, and new bytes that would go to Git LFS are refused.
         """
         def __init__(
             self,
