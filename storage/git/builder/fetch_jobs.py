@@ -38,7 +38,7 @@ _REPOSITORIES_CACHED_MAX = 4
 
 # A client of a partial clone asks for one object after the other. About 100 bytes per object.
 _VISIBLE_CACHED_MAX = 1_000_000
-_WALKS_CACHED_MAX = 3  # from HEAD, from the present refs, and from a reader's past
+_WALKS_CACHED_MAX = 3  # the API walks from HEAD, and a fetch from all refs
 
 _visible: LRUCache[tuple[object, ...], VisibleObjects] = LRUCache(_WALKS_CACHED_MAX)
 _commit_caches: LRUCache[tuple[Path, int, str], CommitCache] = LRUCache(_REPOSITORIES_CACHED_MAX)
