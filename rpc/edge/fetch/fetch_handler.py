@@ -101,6 +101,7 @@ class FetchHandler:
         self._reply = reply
         self._preamble = b""  # what has to be written before the pack, as long as it is not
         self._answering = False  # with a pack: an ERR packet would come too late
+        self._has_sent_progress = False  # a status would come too late
 
     async def run(self, cached: SmallReply | None) -> RepositoryView:
         """Answers the fetch, records its outcome, and returns the view that it answered from.
@@ -212,7 +213,7 @@ class FetchHandler:
 
         def preamble() -> bytes:
             self._answering |= bool(self._preamble)
-            return self._take_preamble()
+            return self._before_progress()
 
         keepalive = KEEPALIVE if request.side_band else b""
         if request.sideband_all:
@@ -307,6 +308,10 @@ class FetchHandler:
         preamble, self._preamble = self._preamble, b""
         return preamble
 
+    def _before_progress(self) -> bytes:
+        self._has_sent_progress = True
+        return self._take_preamble()
+
     async def _negotiate_or_pull(self) -> tuple[bytes, Negotiation]:
         """Negotiates the fetch. A mirrored folder asks its source before it refuses a want."""
         request, sources, path = self._request, self._parts.reads.sources, self._view.address
@@ -314,7 +319,7 @@ class FetchHandler:
             return await self._negotiate()
         except NotFound as refusal:
             keepalive = EARLY_KEEPALIVE if request.sideband_all else b""
-            async with Keepalive(self._reply, keepalive) as alive:
+            async with Keepalive(self._reply, keepalive, before=self._before_progress) as alive:
                 waited = await sources.refresh(
                     path, "missing", lambda text: alive.say(progress_frames(request, text))
                 )
@@ -333,7 +338,8 @@ class FetchHandler:
         """Raises _CredentialWanted if an anonymous caller was refused a want. It does so for every
         id, because asking only where a login helps would confirm that the object exists.
         """
-        if "want" in refusal.metadata and not required_request().identity.user:
+        is_anonymous = not required_request().identity.user
+        if is_anonymous and "want" in refusal.metadata and not self._has_sent_progress:
             raise _CredentialWanted(
                 refusal.message, next_step="log in: only users with a grant get older commits"
             ) from refusal

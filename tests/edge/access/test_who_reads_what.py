@@ -1,5 +1,6 @@
 """Whether a caller may read an object by its id has one answer, on every interface."""
 
+import asyncio
 import subprocess
 from types import SimpleNamespace
 
@@ -17,6 +18,7 @@ from support.ssh import make_key, needs_openssh, ssh_command
 import quorepo
 from quorepo import errors
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request import reply
 from quorepo.types import RefUpdate
 
 # What became of a commit, and so of its tree, its file and its LFS file.
@@ -178,6 +180,23 @@ def test_a_refusal_of_two_wants_does_not_tell_which_one_exists(site):
         body = v2_request("fetch", f"want {withheld}", f"want {missing}", "done")
         answer = post(site, "team/app", site.tokens["later reader"], 2, body)
         assert f"not our ref {min(withheld, missing)}".encode() in answer.body
+
+
+def test_an_anonymous_caller_who_was_sent_progress_gets_the_refusal_itself(site, monkeypatch):
+    async def refresh(_sources, _path, need, notify=None, *_names):
+        if need == "missing":  # as a mirror asks its source
+            notify("asking the source\n")
+            for _ in range(100):
+                await asyncio.sleep(0)
+
+    monkeypatch.setattr(reply, "_PROGRESS_DELAY_S", 0)
+    monkeypatch.setattr(type(site.server.edge.replica.reads.sources), "refresh", refresh)
+    body = v2_request("fetch", "sideband-all", f"want {'1' * 40}", "done")
+
+    answer = post(site, "team/app", "", 2, body)
+
+    assert b"asking the source" in answer.bands()[2]
+    assert b"not our ref" in answer.bands()[3]
 
 
 @needs_openssh
