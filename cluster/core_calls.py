@@ -53,7 +53,7 @@ METHODS: Final = (
     ("Propose", core_pb2.ProposeRequest, core_pb2.ProposeResponse),
     ("ProposeMany", core_pb2.ProposeManyRequest, core_pb2.ProposeManyResponse),
     ("ReplicateLfsFiles", core_pb2.ReplicateLfsFilesRequest, core_pb2.ReplicateLfsResponse),
-    ("ReplicateLfsUpload", core_pb2.ReplicateLfsUploadRequest, core_pb2.ReplicateLfsResponse),
+    ("ReplicateUpload", core_pb2.ReplicateUploadRequest, core_pb2.ReplicateLfsResponse),
     ("GetStatus", core_pb2.CoreStatusRequest, core_pb2.CoreStatus),
     ("ReportAccess", core_pb2.ReportAccessRequest, core_pb2.ReportAccessResponse),
     ("Load", core_pb2.LoadRequest, core_pb2.LoadResponse),

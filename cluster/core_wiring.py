@@ -37,7 +37,6 @@ from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration
 from quorepo.cluster.groups import GROUP_DIRECTORY, GROUP_STORAGE, GROUPS
 from quorepo.cluster.last_failure import FailureRecord
-from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
     announce_to_configured_peers,
@@ -85,6 +84,7 @@ from quorepo.cluster.tier.eviction import Evictor
 from quorepo.cluster.tier.loading import Loader
 from quorepo.cluster.tier.storing import Storer
 from quorepo.cluster.tier.tier_state import TierState
+from quorepo.cluster.upload_copies import UploadCopies
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -381,12 +381,12 @@ def start_groups(
     peers.serve(
         transport, packs.receiver, packs.sender, roster, raft.snapshots.source, maintenance.verify
     )
-    lfs = LfsCopies(driver, packs.sender, packs.receiver, packs.files, disk.layouts)
+    uploads = UploadCopies(driver, packs.sender, packs.receiver, packs.files, disk.layouts)
 
     # The parts stop in reverse order: callers first, then the parts that they call.
     stack.callback(raft.apply.stop)
     stack.callback(host.stop)
-    for part in (packs.files, transport, raft.gate, driver, raft.snapshots.receiver, lfs):
+    for part in (packs.files, transport, raft.gate, driver, raft.snapshots.receiver, uploads):
         stack.push_async_callback(part.close)
 
     registrar = _Registrar(node, driver, boot)
@@ -414,7 +414,9 @@ def start_groups(
             round_trip_s=watch.round_trip_s,
         ),
         reported=_reported_parts(packs, raft, members, maintenance, states, fence, registrar),
-        served=_served_parts(disk, packs, host, driver, members, states, fence, lfs, tier, feed),
+        served=_served_parts(
+            disk, packs, host, driver, members, states, fence, uploads, tier, feed
+        ),
     )
 
 
@@ -450,7 +452,7 @@ def _served_parts(
     members: MemberParts,
     states: StateWatch,
     fence: Fence,
-    lfs: LfsCopies,
+    uploads: UploadCopies,
     tier: _TierParts,
     feed: ArchiveFeed | None,
 ) -> ServedParts:
@@ -463,7 +465,7 @@ def _served_parts(
         states=states,
         fence=fence,
         admission=members.admission,
-        lfs=lfs,
+        uploads=uploads,
         storer=tier.storer,
         loader=tier.loader,
         evictor=tier.evictor,

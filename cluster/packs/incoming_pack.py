@@ -59,11 +59,19 @@ class IncomingPack:
             self._writing = asyncio.ensure_future(self._run(self._writer.write, self._batch))
             self._batch, self._batch_size = [], 0
 
+    async def flush(self) -> None:
+        """Writes all buffered chunks."""
+        await self._settle()
+        batch, self._batch, self._batch_size = self._batch, [], 0
+        await self._run(self._writer.write, batch)
+
     async def finish(self) -> None:
         """Writes the remaining buffered chunks, then verifies and syncs the pack, all in one call
         to a thread.
         """
         await self._settle()
+        while isinstance(self._writer, PackWriter) and self._writer.needs_rehash:
+            await self._run(self._writer.rehash)
         await self._run(self._writer.finish, self._batch)
 
     async def restart(self) -> None:

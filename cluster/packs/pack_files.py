@@ -32,6 +32,8 @@ from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, Quore
 from quorepo.storage.failpoints import failpoint
 
 _DIGEST_BYTES = 32
+_READ_BYTES = 1024 * 1024
+_REHASH_BYTES = 32 * 1024 * 1024  # in one call, because a long call passes for a stalled disk
 _HOLDERS_MAX = 100  # that are looked at for a pack which may be evicted
 
 
@@ -72,6 +74,35 @@ class PackWriter:
             _Arriving(layout.quarantine / f"{stem}-{kind}.tmp", size, digest)
             for kind, size, digest in parts
         ]
+
+    @property
+    def size_bytes(self) -> int:
+        """The number of bytes written so far."""
+        return sum(file.size_bytes for file in self._files)
+
+    def name(self, header: peer_pb2.PackHeader) -> None:
+        """Gives its true header to a pack that began to arrive without one.
+
+        Raises InvalidArgument if more than that pack has arrived.
+        """
+        with self._lock:
+            pack, index = self._files
+            if self._closed or pack.size_bytes > header.pack_bytes:
+                raise InvalidArgument("more bytes arrived than were announced")
+            self._header = header
+            pack.expect(header.pack_bytes, header.digest)
+            index.expect(header.index_bytes, header.index_digest)
+            pack.overwrite_start(header.first_bytes)
+
+    @property
+    def needs_rehash(self) -> bool:
+        """Whether `name` has changed the pack's first bytes, and its hash has not caught up."""
+        return not self._files[0].is_hashed
+
+    def rehash(self) -> None:
+        """Hashes the next part of such a pack."""
+        with self._lock:
+            self._files[0].rehash()
 
     def write(self, chunks: Iterable[bytes]) -> None:
         """Writes received bytes to the pack file and, once that is complete, to its index file.
@@ -138,17 +169,39 @@ class _Arriving(GrowingFile):
 
     def __init__(self, path: Path, size: int, digest: bytes) -> None:
         super().__init__(path)
+        self.expect(size, digest)
+        self._hash = hashlib.sha256()
+        self._hashed_bytes = 0
+
+    def expect(self, size: int, digest: bytes) -> None:
         self._size = size
         self._digest = digest
-        self._hash = hashlib.sha256()
 
     @property
     def missing_bytes(self) -> int:
         return self._size - self.size_bytes
 
+    @property
+    def is_hashed(self) -> bool:
+        return self._hashed_bytes == self.size_bytes
+
     def take(self, data: memoryview) -> None:
-        self._hash.update(data)
+        if self.is_hashed:
+            self._hash.update(data)
+            self._hashed_bytes += len(data)
         self.write([data])
+
+    def overwrite_start(self, data: bytes) -> None:
+        data = data[: self.size_bytes]
+        if data and os.pread(self.descriptor, len(data), 0) != data:
+            os.pwrite(self.descriptor, data, 0)
+            self._forget_hash()
+
+    def rehash(self) -> None:
+        stop = min(self.size_bytes, self._hashed_bytes + _REHASH_BYTES)
+        for offset in range(self._hashed_bytes, stop, _READ_BYTES):
+            self._hash.update(os.pread(self.descriptor, min(_READ_BYTES, stop - offset), offset))
+        self._hashed_bytes = stop
 
     def check(self, pack_digest: bytes) -> None:
         name = pack_digest.hex()
@@ -162,7 +215,11 @@ class _Arriving(GrowingFile):
 
     def discard(self) -> None:
         super().discard()
+        self._forget_hash()
+
+    def _forget_hash(self) -> None:
         self._hash = hashlib.sha256()
+        self._hashed_bytes = 0
 
 
 class PackReader:

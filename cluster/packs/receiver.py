@@ -45,6 +45,7 @@ from quorepo.cluster.packs.exchange import (
 from quorepo.cluster.packs.file_threads import FileThreads
 from quorepo.cluster.packs.incoming_pack import IncomingPack
 from quorepo.cluster.packs.pack_files import (
+    PackWriter,
     check_header,
     is_on_disk,
     stage_small,
@@ -209,9 +210,16 @@ class PackReceiver:
         if first is None or first.WhichOneof("kind") != "header":
             raise InvalidArgument("the first message has to be the header")
         header = first.header
-        set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
-        check_header(header, self._limits.pack_bytes_max)
-        already_held = await self._take_in(header, requests, sender)
+        with contextlib.ExitStack() as stack:
+            begun = None
+            if header.growing and not header.digest:
+                header.pack_bytes = self._limits.pack_bytes_max
+                begun = PackWriter(layout_of(self._layouts, header.group), header)
+                stack.callback(self._files.soon, begun.discard)
+                header = await self._take_in_unnamed(header.group, begun, requests, sender)
+            set_logged_request(LoggedRequest(header.request_id))  # this task ends with the call
+            check_header(header, self._limits.pack_bytes_max)
+            already_held = await self._take_in(header, requests, sender, begun)
         if header.replacement:
             # It is stored but not yet acknowledged (cluster/DESIGN.md, invariant 7).
             if self._check_replacement is None:
@@ -223,20 +231,50 @@ class PackReceiver:
         )
         return peer_pb2.StagePackResponse(already_held=already_held)
 
+    async def _take_in_unnamed(
+        self,
+        group: int,
+        writer: PackWriter,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        sender: str,
+    ) -> peer_pb2.PackHeader:
+        """Writes the start of a pack that the sender has not checked yet, and returns the header
+        that follows once it has. These bytes get no disk space that other files were promised."""
+
+        def check_space(size: int) -> None:
+            self._check_space(size + self._promised_bytes())
+
+        check_space(0)
+        incoming = IncomingPack(writer, self._files.write, self._limits.batch_bytes, 0, check_space)
+        try:
+            async for request in self._links.watchdog(sender, math.inf).each(requests):
+                if request.HasField("header") and request.header.group == group:
+                    await incoming.flush()
+                    await self._files.write(writer.name, request.header)
+                    return request.header
+                await incoming.feed(request.chunk)
+        finally:
+            incoming.abandon()
+        raise InvalidArgument("the pack ended before it had a name")
+
     async def _take_in(
         self,
         header: peer_pb2.PackHeader,
         requests: AsyncIterator[peer_pb2.StagePackRequest],
         sender: str,
+        begun: PackWriter | None,
     ) -> bool:
-        """Stores a pack that a peer uploads durably; returns True if this node already had it."""
+        """Stores a pack that a peer uploads durably; returns True if this node already had it.
+
+        `begun` has the bytes that came before the header.
+        """
         layout = layout_of(self._layouts, header.group)
         if not header.growing:
-            self._interrupt_fetch(header, 0)
+            self._interrupt_fetch(header, header.pack_bytes // 2 if begun else 0)
         async with self._arriving(header):
             if await self._has(layout, header):
                 return True
-            async with self._incoming_pack(layout, header, "stage_in") as incoming:
+            async with self._incoming_pack(layout, header, "stage_in", begun) as incoming:
                 await self._fill(incoming, header, sender, requests)
         return False
 
@@ -517,7 +555,11 @@ class PackReceiver:
 
     @contextlib.asynccontextmanager
     async def _incoming_pack(
-        self, layout: GroupLayout, header: peer_pb2.PackHeader, action: str
+        self,
+        layout: GroupLayout,
+        header: peer_pb2.PackHeader,
+        action: str,
+        begun: PackWriter | None = None,
     ) -> AsyncIterator[IncomingPack]:
         size = header.pack_bytes + header.index_bytes
         check_space: Callable[[int], None] = functools.partial(
@@ -525,10 +567,11 @@ class PackReceiver:
         )
         if header.growing:  # no entry waits for the file, so a refusal is not this replica's state
             check_space = self._check_space
-        await self._await_space(check_space, size)
-        writer = writer_for(layout, header)
+        missing_bytes = size - (begun.size_bytes if begun else 0)
+        await self._await_space(check_space, missing_bytes)
+        writer = begun or writer_for(layout, header)
         incoming = IncomingPack(
-            writer, self._files.write, self._limits.batch_bytes, size, check_space
+            writer, self._files.write, self._limits.batch_bytes, missing_bytes, check_space
         )
         if header.growing:  # a slow client must not keep space from the pushes
             self._streams[incoming] = header.group, header.digest
@@ -547,7 +590,7 @@ class PackReceiver:
     async def _await_space(self, check_space: Callable[[int], None], size: int) -> None:
         def needed_bytes() -> int:
             # What was promised space before has to fit as well, or both would end half way.
-            return size + sum(incoming.missing_bytes for incoming in self._coming)
+            return size + self._promised_bytes()
 
         try:
             check_space(needed_bytes())
@@ -556,6 +599,9 @@ class PackReceiver:
                 raise
             await self._reclaim_space(needed_bytes())
             check_space(needed_bytes())
+
+    def _promised_bytes(self) -> int:
+        return sum(incoming.missing_bytes for incoming in self._coming)
 
     def _check_group_space(self, group: int, size_bytes: int) -> None:
         self.lacks_space.add(group)

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -52,6 +53,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.processes.logs import LoggedRequest, set_logged_request
+from quorepo.storage.verify.uploaded_pack import PACK_HEADER
 
 
 class PackSender:
@@ -85,8 +87,9 @@ class PackSender:
         check_header(header, self._limits.pack_bytes_max)
         with observe(self._metrics, "stage_out") as outcome:
             async with reading(self._files, self._layouts, header) as reader:
-                batches = self._batches(reader)
-                response = await self._stage(peer, header, batches, progress or Progress())
+                progress = progress or Progress()
+                requests = self._requests(peer, header, self._batches(reader), progress)
+                response = await self._stage(peer, requests, progress)
             if response.already_held:
                 outcome.word = "already_held"
 
@@ -98,38 +101,68 @@ class PackSender:
         progress: Progress,
         is_grown: Callable[[], bool],
     ) -> None:
-        """Uploads a file into the quarantine of `peer` while this node is still receiving it."""
+        """Uploads a file into the quarantine of `peer` while this node is still receiving it.
+
+        A pack's `header` has only its group at first. It must be complete when `batches` ends, and
+        the rest is then read from the checked pack.
+        """
+        is_unnamed = not header.digest
         growing = peer_pb2.PackHeader(growing=True)
         growing.MergeFrom(header)
-        with observe(self._metrics, "stage_out"):
-            await self._stage(peer, growing, batches, progress, is_grown)
 
-    async def _stage(
+        async def requests() -> AsyncGenerator[peer_pb2.StagePackRequest]:
+            async for request in self._requests(peer, growing, batches, progress):
+                request.grown = not is_unnamed and is_grown()
+                yield request
+            if not is_unnamed:
+                return
+
+            async with reading(self._files, self._layouts, header) as reader:
+                first_bytes = await self._files.read(reader.read, PACK_HEADER.size)
+            named = peer_pb2.PackHeader(first_bytes=first_bytes)
+            named.MergeFrom(header)
+            async with reading(self._files, self._layouts, header, progress.sent_bytes) as reader:
+                async for request in self._requests(peer, named, self._batches(reader), progress):
+                    yield request
+
+        with observe(self._metrics, "stage_out"):
+            await self._stage(peer, requests(), progress)
+
+    async def _requests(
         self,
         peer: PeerAddress,
         header: peer_pb2.PackHeader,
         batches: AsyncIterator[bytes],
         progress: Progress,
-        is_grown: Callable[[], bool] = lambda: False,
+    ) -> AsyncGenerator[peer_pb2.StagePackRequest]:
+        """Yields the messages that stage a file: its header, its bytes and its derived files."""
+        yield peer_pb2.StagePackRequest(header=header)
+        async for chunk in self._chunks(batches, progress):
+            began = time.monotonic()
+            yield peer_pb2.StagePackRequest(chunk=chunk)
+            self.narrow_links.wrote(peer.node, len(chunk), began, time.monotonic())
+            self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
+        async for derived in self._derived(header):
+            yield peer_pb2.StagePackRequest(derived=derived)
+
+    async def _stage(
+        self,
+        peer: PeerAddress,
+        requests: AsyncGenerator[peer_pb2.StagePackRequest],
+        progress: Progress,
     ) -> peer_pb2.StagePackResponse:
-        wait = self._links.watchdog(
-            peer.node, self._limits.idle_timeout_s_for(header), progress
-        ).wait
+        watchdog = self._links.watchdog(peer.node, self._limits.silence_s, progress)
+        wait = watchdog.wait
         with _calling(peer, self._links.stub(peer).StagePack(timeout=TRANSFER_S_MAX)) as call:
             enough = asyncio.ensure_future(call.initial_metadata())  # see `PackReceiver._drain`
             try:
-                await wait(call.write(peer_pb2.StagePackRequest(header=header)))
-                async for chunk in self._chunks(batches, progress):
-                    if enough.done():
-                        break
-                    began = time.monotonic()
-                    await wait(call.write(peer_pb2.StagePackRequest(chunk=chunk, grown=is_grown())))
-                    self.narrow_links.wrote(peer.node, len(chunk), began, time.monotonic())
-                    self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
-                async for derived in self._derived(header):
-                    if enough.done():
-                        break
-                    await wait(call.write(peer_pb2.StagePackRequest(derived=derived)))
+                async with contextlib.aclosing(requests):
+                    async for request in requests:
+                        if enough.done():
+                            break
+                        if request.HasField("header"):
+                            watchdog.silent_s_max = self._limits.idle_timeout_s_for(request.header)
+                        await wait(call.write(request))
                 await wait(call.done_writing())
             except asyncio.InvalidStateError:
                 pass  # the call ended between two writes; its response says why

@@ -154,7 +154,8 @@ class WorkersSection(Section):
         le=256,
         description="Worker processes of this node. With two or more, two spare ones serve small "
         "jobs while they are busy. With three or more, a single user never occupies all of them. "
-        "History queries that would wait long may start three more. Default: one for each core "
+        "History queries that would wait long may start three more, and each of up to this many "
+        "large pushes gets its own while it arrives. Default: one for each core "
         "and each 2 GiB that the node may use, from 2 to 32; 2 in a pod without limits.",
     )
     queue_max: int = Field(

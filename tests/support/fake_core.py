@@ -17,7 +17,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.edge.core_client.client import LfsRequest, Position
+from quorepo.rpc.edge.core_client.client import Position, UploadRequest
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result, check_result_for
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.disk.inventory import packs_anywhere
@@ -238,7 +238,7 @@ class FakeCore:
         self.replicated.append(pack)
         return ("n1",)
 
-    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
+    async def replicate_upload(self, request: UploadRequest, timeout_s: float) -> None:
         if not self.has_leader:
             raise Unavailable("the LFS file is on 1 of 3 replicas and no leader is known")
         if isinstance(request, core_pb2.ReplicateLfsFilesRequest):

@@ -61,9 +61,9 @@ class CoreStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsFilesRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
                 _registered_method=True)
-        self.ReplicateLfsUpload = channel.unary_unary(
-                '/quorepo.internal.v1.Core/ReplicateLfsUpload',
-                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
+        self.ReplicateUpload = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReplicateUpload',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateUploadRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
                 _registered_method=True)
         self.Load = channel.unary_unary(
@@ -187,9 +187,10 @@ class CoreServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReplicateLfsUpload(self, request, context):
-        """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
-        they are close behind; for the whole file, when a majority has it, the leader included.
+    def ReplicateUpload(self, request, context):
+        """Tells how far a large LFS file or pushed pack has arrived, so that the core streams it to its
+        peers. For an LFS file it answers when the voters are close behind; for the whole file, when a
+        majority has it, the leader included. ReplicatePack completes the streams of a pack.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -335,9 +336,9 @@ def add_CoreServicer_to_server(servicer, server):
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsFilesRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.SerializeToString,
             ),
-            'ReplicateLfsUpload': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReplicateLfsUpload,
-                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.FromString,
+            'ReplicateUpload': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplicateUpload,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateUploadRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.SerializeToString,
             ),
             'Load': grpc.unary_unary_rpc_method_handler(
@@ -567,7 +568,7 @@ class Core:
             _registered_method=True)
 
     @staticmethod
-    def ReplicateLfsUpload(request,
+    def ReplicateUpload(request,
             target,
             options=(),
             channel_credentials=None,
@@ -580,8 +581,8 @@ class Core:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quorepo.internal.v1.Core/ReplicateLfsUpload',
-            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
+            '/quorepo.internal.v1.Core/ReplicateUpload',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateUploadRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
             options,
             channel_credentials,

@@ -45,9 +45,10 @@ class CoreStub:
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
     ReplicateLfsFiles: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsFilesRequest, _core_pb2.ReplicateLfsResponse]
     """Stores small LFS files on this node and on a majority of the group, the leader included."""
-    ReplicateLfsUpload: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsUploadRequest, _core_pb2.ReplicateLfsResponse]
-    """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
-    they are close behind; for the whole file, when a majority has it, the leader included.
+    ReplicateUpload: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicateUploadRequest, _core_pb2.ReplicateLfsResponse]
+    """Tells how far a large LFS file or pushed pack has arrived, so that the core streams it to its
+    peers. For an LFS file it answers when the voters are close behind; for the whole file, when a
+    majority has it, the leader included. ReplicatePack completes the streams of a pack.
     """
     Load: _grpc.UnaryUnaryMultiCallable[_core_pb2.LoadRequest, _core_pb2.LoadResponse]
     """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
@@ -98,9 +99,10 @@ class CoreAsyncStub(CoreStub):
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
     ReplicateLfsFiles: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsFilesRequest, _core_pb2.ReplicateLfsResponse]  # type: ignore[assignment]
     """Stores small LFS files on this node and on a majority of the group, the leader included."""
-    ReplicateLfsUpload: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsUploadRequest, _core_pb2.ReplicateLfsResponse]  # type: ignore[assignment]
-    """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
-    they are close behind; for the whole file, when a majority has it, the leader included.
+    ReplicateUpload: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicateUploadRequest, _core_pb2.ReplicateLfsResponse]  # type: ignore[assignment]
+    """Tells how far a large LFS file or pushed pack has arrived, so that the core streams it to its
+    peers. For an LFS file it answers when the voters are close behind; for the whole file, when a
+    majority has it, the leader included. ReplicatePack completes the streams of a pack.
     """
     Load: _aio.UnaryUnaryMultiCallable[_core_pb2.LoadRequest, _core_pb2.LoadResponse]  # type: ignore[assignment]
     """Brings a repository's packs, or LFS files, onto this disk and leases them. It answers within about a second; the load
@@ -180,13 +182,14 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         """Stores small LFS files on this node and on a majority of the group, the leader included."""
 
     @_abc_1.abstractmethod
-    def ReplicateLfsUpload(
+    def ReplicateUpload(
         self,
-        request: _core_pb2.ReplicateLfsUploadRequest,
+        request: _core_pb2.ReplicateUploadRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.ReplicateLfsResponse, _abc.Awaitable[_core_pb2.ReplicateLfsResponse]]:
-        """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
-        they are close behind; for the whole file, when a majority has it, the leader included.
+        """Tells how far a large LFS file or pushed pack has arrived, so that the core streams it to its
+        peers. For an LFS file it answers when the voters are close behind; for the whole file, when a
+        majority has it, the leader included. ReplicatePack completes the streams of a pack.
         """
 
     @_abc_1.abstractmethod

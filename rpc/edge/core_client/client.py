@@ -57,7 +57,7 @@ _ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
 # These commands only keep the two groups in step; none of them is the change that a client wants.
 _MERE_STEPS = ("reserve_path", "release_path", "bury_repository")
 
-LfsRequest = core_pb2.ReplicateLfsFilesRequest | core_pb2.ReplicateLfsUploadRequest
+UploadRequest = core_pb2.ReplicateLfsFilesRequest | core_pb2.ReplicateUploadRequest
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,8 +96,8 @@ class Core(Protocol):
     ) -> Sequence[str]:
         """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
 
-    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
-        """Copies LFS files to a majority; see `CoreClient.replicate_lfs`."""
+    async def replicate_upload(self, request: UploadRequest, timeout_s: float) -> None:
+        """Copies LFS files to a majority; see `CoreClient.replicate_upload`."""
 
     async def load(self, request: core_pb2.LoadRequest, timeout_s: float) -> core_pb2.LoadResponse:
         """Starts or joins the download of a repository's packs or LFS files from cold storage, and
@@ -337,7 +337,7 @@ class CoreClient:
         response = await self._until_answered(call, timeout_s, pause_s)
         return tuple(response.replicas)
 
-    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
+    async def replicate_upload(self, request: UploadRequest, timeout_s: float) -> None:
         """Copies LFS files to a majority of the nodes: whole small files, or the part of a large
         file that has been uploaded so far; see core.proto.
 

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.phases import Phase
-from quorepo.rpc.edge.request.request_context import cpu_account, user_served
+from quorepo.rpc.edge.request.request_context import user_served
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
@@ -63,7 +63,6 @@ class QueryWorkers:
         """`workers` is the node's pool, of size `count`; at most `queue_max` queries wait."""
         self._workers = workers
         self._limits = limits
-        self._own_pools: set[WorkerPool] = set()
         what = "queries wait for a worker"
         self._semaphore = FairSemaphore(
             max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal, hooks
@@ -83,12 +82,7 @@ class QueryWorkers:
                 if user == ANYONE:
                     await stack.enter_async_context(self._anonymous.slot(user))
                 if await stack.enter_async_context(self._semaphore.slot(user, repository)):
-                    around = workers.around
-                    workers = WorkerPool(1, self._limits, 1, account=cpu_account, around=around)
-                    stack.push_async_callback(workers.close)
-                    self._own_pools.add(workers)
-                    stack.callback(self._own_pools.discard, workers)
-                    await workers.start()
+                    workers = await stack.enter_async_context(workers.extra())
             with Phase("work"):
                 yield workers
 
@@ -109,8 +103,7 @@ class QueryWorkers:
 
     def charge_running_jobs(self) -> None:
         """Charges the CPU time that running jobs have used so far to their requests."""
-        for pool in (self._workers, *self._own_pools):
-            pool.charge_running_jobs()
+        self._workers.charge_running_jobs()
 
 
 def timeout_error(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:

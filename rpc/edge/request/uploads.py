@@ -223,9 +223,15 @@ class Upload:
         if not self.held:
             self.path.unlink(missing_ok=True)  # the worker may have taken it
 
-    async def receive(self, incoming: Incoming, bytes_max: int, held_bytes_max: int = 0) -> None:
+    async def receive(
+        self,
+        incoming: Incoming,
+        bytes_max: int,
+        held_bytes_max: int = 0,
+        on_growth: Callable[[], None] = lambda: None,
+    ) -> None:
         """Writes the rest of `incoming` to the file, off the event loop. Up to `held_bytes_max`
-        bytes are held here instead, and no file is made.
+        bytes are held here instead, and no file is made. `on_growth` is called after each MiB.
 
         Raises:
             LimitExceeded: more than `bytes_max` bytes arrived.
@@ -241,6 +247,7 @@ class Upload:
                 )
             if len(batch) >= _BATCH_BYTES:
                 await self._write(batch)
+                on_growth()
                 batch = bytearray()
         if not self.size_bytes and 0 < len(batch) <= held_bytes_max:
             await self._disk.await_space(len(batch))

@@ -157,7 +157,7 @@ class LfsUploads:
         files = [upload.content for upload in uploads if upload.content is not None]
         request = core_pb2.ReplicateLfsFilesRequest(group=uploads[0].group, files=files)
         with _failing_together(uploads):
-            await self._core.replicate_lfs(request, _COPY_TIMEOUT_S)
+            await self._core.replicate_upload(request, _COPY_TIMEOUT_S)
             return uploads
         return ()
 
@@ -181,7 +181,7 @@ class LfsUploads:
         majority is close behind, which so sets the client's pace."""
         writer = LfsWriter(GroupLayout(self._data_dir, group), file.oid, file.size)
         news = functools.partial(
-            core_pb2.ReplicateLfsUploadRequest, group=group, upload=writer.temporary.name, file=file
+            core_pb2.ReplicateUploadRequest, group=group, upload=writer.temporary.name, file=file
         )
         written = 0
 
@@ -191,13 +191,13 @@ class LfsUploads:
             written += sum(map(len, batch))
             # The last byte waits for the check of the whole, or a peer could keep a refused file.
             readable = min(written, file.size - 1)
-            await self._core.replicate_lfs(news(readable_bytes=readable), _COPY_TIMEOUT_S)
+            await self._core.replicate_upload(news(readable_bytes=readable), _COPY_TIMEOUT_S)
 
         try:
             await write([])
             await self._overlapping(_batches(chunks), write)
             await _on_disk(writer.finish, [])
-            await self._core.replicate_lfs(news(readable_bytes=file.size), _COPY_TIMEOUT_S)
+            await self._core.replicate_upload(news(readable_bytes=file.size), _COPY_TIMEOUT_S)
         except BaseException:
             self._tasks.spawn(self._abandon(writer, news(abandoned=True)), "abandon an upload")
             raise
@@ -220,10 +220,10 @@ class LfsUploads:
                 writing.cancel()
                 writing.add_done_callback(lambda task: task.cancelled() or task.exception())
 
-    async def _abandon(self, writer: LfsWriter, news: core_pb2.ReplicateLfsUploadRequest) -> None:
+    async def _abandon(self, writer: LfsWriter, news: core_pb2.ReplicateUploadRequest) -> None:
         await asyncio.to_thread(writer.discard)
         with contextlib.suppress(QuorepoError):  # the core also ends the copies of a silent upload
-            await self._core.replicate_lfs(news, _ABANDON_TIMEOUT_S)
+            await self._core.replicate_upload(news, _ABANDON_TIMEOUT_S)
 
 
 async def _read_whole(file: log_pb2.LfsFile, chunks: AsyncIterable[bytes]) -> core_pb2.LfsContent:

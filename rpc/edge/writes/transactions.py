@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from quorepo.cluster.state.lookups.history import former_values
 from quorepo.cluster.state.machine.schema.paths import is_temporary
 from quorepo.cluster.state.path_answer import PathAnswer
-from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.access.ref_patterns import DEFAULT_BRANCH_LEVEL
@@ -182,6 +182,10 @@ class Transactions:
                 f"this request id created {reservation.path!r}, which was later renamed"
             )
         return reservation
+
+    async def report_upload(self, news: core_pb2.ReplicateUploadRequest) -> None:
+        """Tells the core how much of an arriving pack it may stream. Raises Unavailable."""
+        await self._core.replicate_upload(news, _REPLICATE_TIMEOUT_S)
 
     async def replicate(
         self, reservation: Reservation, pack: log_pb2.PackAddition, timeout_s_max: float = math.inf

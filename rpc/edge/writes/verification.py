@@ -26,6 +26,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.states import States
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.batching import Batches
+from quorepo.rpc.edge.writes.overlap import Arrival, ingest_arriving
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, link_or_copy
 from quorepo.storage.errors import CorruptPack, QuorepoError, Unavailable
@@ -160,7 +161,11 @@ class Verifier:
         return Verification(self, changes, on_progress, terms, needs_lfs_files=needs_lfs_files)
 
     async def ingest(
-        self, job: Ingest, target: Target, on_progress: Callable[[str], None]
+        self,
+        job: Ingest,
+        target: Target,
+        on_progress: Callable[[str], None],
+        arrival: Arrival | None = None,
     ) -> Ingested:
         """Verifies and indexes an uploaded pack in a worker.
 
@@ -168,7 +173,7 @@ class Verifier:
         """
         view = target.view
         if view is None or not view.row.forked_from:
-            return await self._ingest(job, target, on_progress)
+            return await self._ingest(job, target, on_progress, arrival)
 
         names = [*(name for name, _ in job.tips[:_NEAR_REFS_MAX]), view.head]
         near = [view.refs[name] for name in names if name in view.refs]
@@ -179,7 +184,7 @@ class Verifier:
                 if not job.held:
                     await asyncio.to_thread(link_or_copy, job.upload, upload, view.layout.copies)
                 checked = replace(job, upload=upload, fork=fork, near=near)
-                return await self._ingest(checked, target, on_progress)
+                return await self._ingest(checked, target, on_progress, arrival)
             finally:
                 upload.unlink(missing_ok=True)
 
@@ -189,13 +194,21 @@ class Verifier:
             job.upload.unlink(missing_ok=True)
 
     async def _ingest(
-        self, job: Ingest, target: Target, on_progress: Callable[[str], None]
+        self,
+        job: Ingest,
+        target: Target,
+        on_progress: Callable[[str], None],
+        arrival: Arrival | None,
     ) -> Ingested:
         """Runs the job. Small uploads into one repository that wait together share a worker."""
 
         async def alone() -> Ingested:
             timeout_s = self.limits.worker_timeout_s
             stored = target.describe(self.reads.states)
+            if arrival is not None:
+                early = ingest_arriving(self.workers, job, stored, timeout_s, on_progress, arrival)
+                if (done := await early) is not None:
+                    return done
             return await self.workers.run(job, stored, timeout_s, on_progress)
 
         view = target.view
@@ -251,11 +264,13 @@ class Verification:
         upload: Path,
         refused: dict[bytes, str] | None = None,
         held: bytes = b"",
+        arrival: Arrival | None = None,
     ) -> Verified:
         """Turns an upload into a verified, durable pack in quarantine. The upload is gone then.
 
         With `refused`, refs that can't be set are moved there with their reasons, unless no other
         ref would remain. `held` is the pack if it is in memory; `upload` is only a free name then.
+        With `arrival`, the upload grows until that is done.
 
         Raises:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
@@ -271,7 +286,7 @@ class Verification:
 
         job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, held=held)
         try:
-            done = await self._verifier.ingest(job, target, self._on_progress)
+            done = await self._verifier.ingest(job, target, self._on_progress, arrival)
         except CorruptPack as error:
             message_id = error.metadata.get("message_id", "")
             error.next_step = advice_for(terms.path, message_id) or error.next_step

@@ -123,7 +123,11 @@ class TestGitLfs:
         return tree
 
     def test_a_slow_upload_succeeds_only_if_it_is_stored(self, server, tree, path, monkeypatch):
-        replicate, errors, copies = server.core.replicate_lfs, [Unavailable("the link broke")], []
+        replicate, errors, copies = (
+            server.core.replicate_upload,
+            [Unavailable("the link broke")],
+            [],
+        )
 
         async def slowly(*arguments):
             await asyncio.sleep(0.2)
@@ -131,7 +135,7 @@ class TestGitLfs:
                 raise errors[0]
             copies.append(await replicate(*arguments))
 
-        monkeypatch.setattr(server.core, "replicate_lfs", slowly)
+        monkeypatch.setattr(server.core, "replicate_upload", slowly)
         done = tree.git("push", "origin", "main:lfs", check=False)
         assert done.returncode
         assert "the link broke" in done.stdout + done.stderr

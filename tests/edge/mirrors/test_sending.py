@@ -224,7 +224,7 @@ def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, mon
     pair.work.commit("large", {"a.bin": pointer(b"slow")})
     pair.push("main")
     client.repositories.create(f"{path}-2")
-    replicate, there = node.core.replicate_lfs, Lfs(node.address, f"{path}-2")
+    replicate, there = node.core.replicate_upload, Lfs(node.address, f"{path}-2")
 
     async def slowly(*arguments):
         await asyncio.sleep(0.2)
@@ -233,7 +233,7 @@ def test_a_slow_lfs_upload_succeeds_only_if_it_is_stored(pair, client, path, mon
         return await replicate(*arguments)
 
     monkeypatch.setattr(lfs_endpoint, "_KEEPALIVE_S", 0.02)
-    monkeypatch.setattr(node.core, "replicate_lfs", slowly)
+    monkeypatch.setattr(node.core, "replicate_upload", slowly)
     target = f"http://{node.address}/{path}-2", f"Bearer {TOKEN}"
     with pytest.raises(SourceFailed, match="did not store an LFS file"):
         pair.send(*target)

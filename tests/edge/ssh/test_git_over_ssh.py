@@ -10,7 +10,7 @@ from subprocess import PIPE
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.git import WorkTree, git
+from support.git import WorkTree, clone, git
 from support.ssh import SshUnderTest, needs_openssh, running_ssh, ssh_command, with_key
 
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
@@ -219,3 +219,13 @@ def test_a_failed_pack_ends_the_session_of_a_client_without_side_band(
         told = client.stdout.read()
     build.assert_awaited_once()
     assert told.endswith(FLUSH), "nothing follows the refs"
+
+
+def test_a_large_thin_push_is_stored_intact(ssh, work, path, tmp_path):
+    key, text = with_key(ssh.keys["write"]), os.urandom(9000).hex()
+    for files in ({"text": text}, {"text": text + "more", "noise": os.urandom(12_000_000)}):
+        work.commit("more", files)
+        work.git("push", ssh.url(path), "main", environment=key)
+    added = ssh.server.core.replicated[-1]
+    assert added.thin_object_count < added.object_count
+    git("fsck", cwd=clone(ssh.server.url(path), tmp_path / "copy", "--mirror"))

@@ -43,7 +43,7 @@ async def test_a_pack_without_a_majority_may_be_copied_again(
 ) -> None:
     """`repo optimize` failed when a leader died meanwhile."""
     failing = Failing(error)
-    service = core_service(driver=failing, packs=failing)
+    service = core_service(uploads=failing, packs=failing)
     context: Any = Context()
     with pytest.raises(AssertionError, match=str(code)):
         await service.ReplicatePack(core_pb2.ReplicatePackRequest(group=1), context)

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
-from quorepo.cluster.packs import derived_files, receiver, sender, transfers
+from quorepo.cluster.packs import derived_files, pack_files, receiver, sender, transfers
 from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
 from quorepo.cluster.packs.transfers import Progress
@@ -593,3 +593,54 @@ async def test_a_large_pack_is_synced_while_it_arrives(lab, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_size))
     await one.sender.stage(two.peer, LARGE.header)
     assert synced[:2] == [2 * 2**20, 4 * 2**20]
+
+
+def stream_unnamed(source, target, start, named):
+    """Streams `start` without a name, and the rest of LARGE once the event `named` is set."""
+    header = peer_pb2.PackHeader(group=1)
+
+    async def batches():
+        for offset in range(0, len(start), 2**20):
+            yield start[offset : offset + 2**20]
+        await named.wait()
+        header.CopyFrom(LARGE.header)
+
+    stream = source.sender.stream(target.peer, header, batches(), Progress(), lambda: False)
+    return asyncio.create_task(stream)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [b"", LARGE.pack[:5], LARGE.pack[:3_000_000], bytes(12) + LARGE.pack[12:3_000_000]],
+    ids=["nothing", "a few bytes", "most", "with another header"],
+)
+async def test_a_pack_continues_the_bytes_that_came_before_its_name(lab, monkeypatch, start):
+    monkeypatch.setattr(pack_files, "_REHASH_BYTES", 1_500_000)
+    one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
+    LARGE.put(one.layout)
+    named.set()
+    await stream_unnamed(one, two, start, named)
+    assert_holds(two, LARGE)
+    assert copied_bytes(one, "stage_out") == len(LARGE.pack) + len(LARGE.index)
+
+
+@pytest.mark.parametrize("start", [bytes(13), bytes(6_000_000)], ids=["other", "too many"])
+async def test_wrong_bytes_before_a_pack_s_name_are_refused(lab, start):
+    one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
+    LARGE.put(one.layout)
+    named.set()
+    with pytest.raises(InvalidArgument):
+        await stream_unnamed(one, two, start, named)
+    await assert_lacks(two, LARGE)
+
+
+async def test_a_fetch_gives_way_to_a_stream_that_gets_its_name_late(lab):
+    one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
+    LARGE.put(one.layout)
+    stream = stream_unnamed(one, two, LARGE.pack[:3_000_000], named)
+    fetch = await start_slow_fetch(two, one)
+    named.set()
+    await asyncio.gather(stream, fetch)
+    assert counted(two, "fetch_in") == 0
+    await wait_until(lambda: len(list(two.layout.quarantine.iterdir())) == 2)
+    assert_holds(two, LARGE)

@@ -1,19 +1,20 @@
-"""Replicates the LFS files that this node's edge receives to a majority of the voters.
+"""Replicates the packs and LFS files that this node's edge receives to a majority of the voters.
 
-Small files travel together in one call. A large file is read while the edge still writes it, and is
-streamed to the other voters. Afterwards the file is copied like a pack to the replicas that lack
-it.
+Small LFS files travel together in one call. A large file or pack is read while the edge still
+writes it, and is streamed to the peers. Afterwards it is copied to the replicas that lack it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 import os
 import re
+import sys
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.cluster.packs.copies import Copies
@@ -41,8 +42,8 @@ _READ_BYTES = 1024 * 1024
 _UPLOAD_NAME = re.compile(r"upload-(?:[0-9]+-)?[0-9a-f]{32}\.tmp")
 
 
-class LfsCopies:
-    """Replicates uploaded LFS files to a majority of the voters. Runs in the core's event loop."""
+class UploadCopies:
+    """Replicates uploads to a majority of the voters. Runs in the core's event loop."""
 
     def __init__(
         self,
@@ -81,11 +82,11 @@ class LfsCopies:
             elsewhere.cancel()
             await asyncio.gather(elsewhere, return_exceptions=True)
 
-    async def replicate_upload(self, request: core_pb2.ReplicateLfsUploadRequest) -> None:
-        """Streams a large LFS file to the other voters while it is still being uploaded.
+    async def replicate_upload(self, request: core_pb2.ReplicateUploadRequest) -> None:
+        """Streams a large LFS file or pack to the peers while it is still being uploaded.
 
-        Returns when a majority is close behind the bytes received so far. If the file is complete,
-        returns when a majority holds it. Raises QuorepoError.
+        For an LFS file, returns when a majority is close behind the bytes received so far, or holds
+        the complete file. A pack waits for nobody before `replicate_pack`. Raises QuorepoError.
         """
         name, readable = request.upload, request.readable_bytes
         if not _UPLOAD_NAME.fullmatch(name):
@@ -93,25 +94,47 @@ class LfsCopies:
         if request.abandoned:
             self._end(name)
             return
+        if not request.HasField("file"):
+            self._offer(name, peer_pb2.PackHeader(group=request.group), readable).copies.update()
+            return
+
         timeout_s = request.timeout_ms / 1000
         header = pack_header(request.group, lfs_need("", request.file))
         if readable >= request.file.size:
             await self._finish(name, header, timeout_s)
         elif name in self._uploads or (header.group, header.digest) not in self._finishing:
-            upload = self._uploads.get(name) or self._begin(name, header)
-            upload.offer(readable)
-            upload.idle_timer.cancel()
-            upload.idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-            await upload.caught_up(time.monotonic() + timeout_s)
+            await self._offer(name, header, readable).caught_up(time.monotonic() + timeout_s)
+
+    async def replicate_pack(self, header: peer_pb2.PackHeader, timeout_s: float) -> Sequence[str]:
+        """Copies a checked pack to a majority, and continues the streams of the upload that it was
+        made of. Returns and raises as `ProposalDriver.replicate_pack`."""
+        path, _ = self._layouts[header.group].quarantine_paths(header.digest)
+        for name, upload in self._uploads.items():
+            if upload.has_become(path):
+                del self._uploads[name]
+                upload.idle_timer.cancel()
+                upload.name_pack(header)
+                return await self._driver.replicate(upload.copies, timeout_s)
+        return await self._driver.replicate(self._driver.copies_of(header, "pack"), timeout_s)
+
+    def _offer(self, name: str, header: peer_pb2.PackHeader, readable: int) -> _Upload:
+        upload = self._uploads.get(name) or self._begin(name, header)
+        upload.offer(readable)
+        upload.idle_timer.cancel()
+        upload.idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
+        return upload
 
     def _begin(self, name: str, header: peer_pb2.PackHeader) -> _Upload:
+        is_pack = not header.digest
         idle_timer = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-        copies = self._driver.copies_of(header, "LFS file")
+        copies = self._driver.copies_of(header, "pack" if is_pack else "LFS file")
+        copies.size_bytes = header.pack_bytes or sys.maxsize
         upload = self._uploads[name] = _Upload(
             header, self._sender, self._files, copies, idle_timer
         )
         for replica in copies.status().configuration.replicas:
-            if replica.votes and replica.stores_packs and replica.replica_id not in copies.holders:
+            is_missing = replica.stores_packs and replica.replica_id not in copies.holders
+            if is_missing and (replica.votes or is_pack):
                 upload.stream_to(replica, self._layouts[header.group].quarantine / name)
         return upload
 
@@ -141,7 +164,10 @@ class LfsCopies:
 
 
 class _Upload:
-    """An LFS file that the edge is still writing, and its streams to the other voters."""
+    """An LFS file or pack that the edge is still writing, and its streams to the peers.
+
+    A pack's header is empty until `name_pack`.
+    """
 
     def __init__(
         self,
@@ -154,6 +180,8 @@ class _Upload:
         self._header = header
         self._sender = sender
         self._files = files
+        self._is_pack = not header.digest
+        self._identity: os.stat_result | None = None  # of the file, once a stream reads it
         self._readable = 0
         self._grew = asyncio.Event()
         self.copies = copies
@@ -165,6 +193,7 @@ class _Upload:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             raise Unavailable(f"the upload cannot be read here: {error.strerror}") from error
+        self._identity = os.fstat(descriptor)
 
         def ended(_: object) -> None:
             # The last close of an abandoned upload frees its gigabytes, which takes seconds.
@@ -178,6 +207,19 @@ class _Upload:
         self._readable = max(self._readable, readable)
         self._grew.set()
         self._grew.clear()
+
+    def has_become(self, pack: Path) -> bool:
+        """Returns whether the check has renamed this upload to `pack`."""
+        with contextlib.suppress(OSError):  # the copy reports it
+            if self._is_pack and self._identity is not None:
+                return os.path.samestat(self._identity, pack.stat())
+        return False
+
+    def name_pack(self, header: peer_pb2.PackHeader) -> None:
+        """Makes the streams, and all later copies, continue with the checked pack."""
+        self._header.CopyFrom(header)
+        self.copies.size_bytes = header.pack_bytes
+        self.offer(0)
 
     async def caught_up(self, deadline: float) -> None:
         """Waits until the streams of a majority, and the leader's, are close behind the upload."""
@@ -210,16 +252,18 @@ class _Upload:
             await self._sender.stream(peer, self._header, batches, progress, self._is_grown)
         except QuorepoError as error:
             log.info(
-                "could not stream an LFS file to a peer",
+                "could not stream an upload to a peer",
                 extra=fields(peer=peer.node, error=str(error)),
             )
             raise
 
     async def _read(self, descriptor: int) -> AsyncIterator[bytes]:
+        """Yields all of an LFS file, or the start of a pack until that has a name."""
         sent = 0
-        while sent < self._header.pack_bytes:
-            while self._readable <= sent:
+        while not self._header.digest if self._is_pack else sent < self._header.pack_bytes:
+            if self._readable <= sent:
                 await self._grew.wait()
+                continue
             size = min(self._readable - sent, _READ_BYTES)
             batch = await self._files.read(os.pread, descriptor, size, sent)
             if not batch:

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from support.core_parts import proposal_driver
 
-from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.packs.copies import brief_cause
+from quorepo.cluster.upload_copies import UploadCopies
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import StorageFull, Unavailable
@@ -36,10 +36,10 @@ class Peers:
         self.driver = proposal_driver(
             SimpleNamespace(status=lambda _: status), self, self, "me", None
         )
-        self.copies = LfsCopies(self.driver, self, self, self, {1: layout})
+        self.copies = UploadCopies(self.driver, self, self, self, {1: layout})
 
     def tell(self, readable: int) -> asyncio.Task[None]:
-        request = core_pb2.ReplicateLfsUploadRequest(
+        request = core_pb2.ReplicateUploadRequest(
             group=1,
             upload=self.upload.name,
             file=log_pb2.LfsFile(oid=bytes(32), size=SIZE),
@@ -108,7 +108,7 @@ async def test_a_repeated_upload_joins_the_copies_of_the_first(peers: Peers) -> 
     await peers.tell(0)
     first = peers.tell(SIZE)
     await peers.until_taken("other", SIZE)
-    gone = core_pb2.ReplicateLfsUploadRequest(upload=peers.upload.name, abandoned=True)
+    gone = core_pb2.ReplicateUploadRequest(upload=peers.upload.name, abandoned=True)
     await peers.copies.replicate_upload(gone)
     peers.upload = peers.upload.rename(peers.upload.with_name(f"upload-{'0' * 32}.tmp"))
     await peers.tell(0)
