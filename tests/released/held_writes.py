@@ -30,6 +30,7 @@ class HeldWrites:
             self._reuse_the_id(admin)
             self._replace_a_rule(admin)
             self._move_and_delete(admin)
+            self._name_a_commit(admin)
 
     def check(self) -> None:
         """Checks what must hold in both releases."""
@@ -78,3 +79,10 @@ class HeldWrites:
             admin.repositories.create(f"old/{name}")
         admin.repositories.rename("old/", "new/")
         admin.repositories.undelete(admin.repositories.delete("new/back").repository_id)
+
+    def _name_a_commit(self, admin: quorepo.Client) -> None:
+        """Nodes of the last release would ignore a token's commit, so no node mints one yet."""
+        with self._demo.client("n2") as at_older_node:
+            for client in (admin, at_older_node):
+                with pytest.raises(errors.ApiError, match=r"the option commit needs .*level 18"):
+                    client.access.mint_token("team/held", commit=self._commit_oid)

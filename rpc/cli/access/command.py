@@ -189,12 +189,19 @@ def check(name: str, path: str, settings: Settings) -> None:
 @click.argument("path", shell_complete=complete_repository)
 @click.option("--write", is_flag=True, help="Let the token write too.")
 @ref_option
+@click.option(
+    "--commit",
+    metavar="ID",
+    help="Let the token read this commit and its history, even if a force push or a deletion "
+    "removed it earlier. Give the full id.",
+)
 @minting_options
 @common_options
 def token(
     path: str,
     write: bool,
     refs: tuple[str, ...],
+    commit: str | None,
     as_name: str,
     ttl_s: float | None,
     also_read: tuple[str, ...],
@@ -210,11 +217,18 @@ def token(
       quorepo access token team/app
       quorepo access token team/app --write --as agent-7 --ttl 15m -o json
       quorepo access token team/app --write --ref 'agent-7/*'
+      quorepo access token team/app --commit 3f786850e387550fdab836ed7e6dc881de23001b
       quorepo access token agents/task-7 --write --also-read team/app
     """
     with api_client(settings) as client:
         minted = client.access.mint_token(
-            path, write=write, refs=refs or None, as_name=as_name, ttl_s=ttl_s, also_read=also_read
+            path,
+            write=write,
+            refs=refs or None,
+            as_name=as_name,
+            ttl_s=ttl_s,
+            also_read=also_read,
+            commit=commit,
         )
     expires = moment(minted.expire_time)
     opened = f"{', '.join(refs)} of " * bool(refs) + (minted.url or path)

@@ -464,9 +464,16 @@ class Logins:
             _refuse_other_clients(claims, issuer.client_id)
         if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
             raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
+
+        limits, commit = self._limits(issuer, claims), None
+        if isinstance(claims, IssuedClaims):  # the first limit is the issuer's own
+            commit = claims.named_commit(
+                Identity(issuer.name, limits=limits[:1], is_replicated=True)
+            )
         identity = Identity(
             actor,
-            limits=self._limits(issuer, claims),
+            limits=limits,
+            commit=commit,
             # `login` refreshes its token early, and a removed person must get no extra time.
             expires_ms=int(claims.exp * 1000) + (0 if issuer.client_id else _GRACE_MS),
             issued_ms=int(claims.iat * 1000),
@@ -524,14 +531,19 @@ class Logins:
             raise RefusedCredential(_MAKER_GONE, user=claims.sub, token_id=error.token_id) from None
         except Unauthenticated:
             raise Unauthenticated(_MAKER_GONE) from None
+
+        identity = maker
+        for reach in claims.reach:
+            minter = dataclasses.replace(identity, issued_ms=reach.minter_iat * 1000)
+            limit = reach.limit()._replace(is_minted=True, is_for_commit=bool(reach.commit))
+            limits, commit = (*minter.limits, limit), reach.named_commit(minter)
+            identity = dataclasses.replace(minter, limits=limits, commit=commit, is_replicated=True)
         identity = dataclasses.replace(
-            maker,
+            identity,
             user=claims.sub,
             minted_by=maker.user,
-            limits=(*maker.limits, *(r.limit()._replace(is_minted=True) for r in claims.reach)),
             expires_ms=claims.exp * 1000,
             issued_ms=claims.iat * 1000,
-            is_replicated=True,
             proof=proof,
         )
         begins_ms = claims.iat * 1000 - _DAY_MS  # one node's clock may have jumped

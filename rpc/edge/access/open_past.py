@@ -82,8 +82,10 @@ def _own_access_times(
     if any(grant.subject != ANYONE and grant.role != "none" for grant in grants):
         since_ms = directory.remembered(granted_since_ms, directory, identity.account, resource)
         since_ms = since_ms or holder_ms
-        # A writer's read-only token is for somebody else, such as a contractor or a job.
+        # A writer's read-only token is for somebody else, such as a contractor or a job. So is any
+        # token for a commit.
         is_delegated = granted_role(directory, identity, resource) != "read"
+        is_delegated |= any(limit.is_for_commit for limit in identity.limits)
         times.append(max(since_ms, holder_ms) if is_delegated else since_ms)
     return times
 

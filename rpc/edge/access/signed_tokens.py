@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import functools
 import hmac
+import re
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal, cast, get_args
 
@@ -22,7 +23,14 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from quorepo.cluster.state.machine.schema.access import ID_BYTES
 from quorepo.rpc.common.tokens import SHORT_HEADER_CHARACTERS
-from quorepo.rpc.edge.request.rights import Action, Limit, RefLimit, normalize_scope
+from quorepo.rpc.edge.request.rights import (
+    Action,
+    Identity,
+    Limit,
+    NamedCommit,
+    RefLimit,
+    normalize_scope,
+)
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
 
@@ -42,6 +50,7 @@ _RSA_BITS_MIN = 2048
 _VERIFIED_MAX = 10_000  # tokens whose signature need not be checked again
 _LONG_TOKENS_MAX = 256
 _YEAR_9999_S = 253_370_764_800
+_OBJECT_ID = re.compile(r"[0-9a-fA-F]{40}|[0-9a-fA-F]{64}")
 
 _PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
@@ -77,6 +86,7 @@ class AccessClaims(BaseModel):
     repository_ids: tuple[_Text, ...] = ()
     operations: tuple[Operation, ...] = ("read",)
     refs: tuple[_Refs, ...] | None = None  # absent: all refs
+    commit: str = ""  # a full id
 
     @field_validator("refs")
     @classmethod
@@ -84,6 +94,19 @@ class AccessClaims(BaseModel):
         if refs is None:  # Go writes an empty list as null
             raise ValueError("null is ambiguous: write [] for no ref, or leave it out for all refs")
         return refs
+
+    @field_validator("commit", mode="before")
+    @classmethod
+    def _full_id_or_nothing(cls, commit: object) -> str:
+        # An issuer may use this name for something else. Ignoring it opens nothing.
+        return commit if isinstance(commit, str) and _OBJECT_ID.fullmatch(commit) else ""
+
+    def named_commit(self, signer: Identity) -> NamedCommit | None:
+        """Returns the claim `commit`; None unless the claims name exactly one repository."""
+        names = (*self.repositories, *self.repository_ids)
+        if not self.commit or len(names) != 1 or names[0].endswith("/"):
+            return None
+        return NamedCommit(bytes.fromhex(self.commit), AccessClaims.limit(self), signer)
 
     def limit(self) -> Limit:
         """Returns what these claims allow. Write includes read: a push first lists the refs."""
@@ -159,6 +182,7 @@ class MintedAccessClaims(AccessClaims):
     """
 
     also: AccessClaims | None = None
+    minter_iat: int = 0  # with `commit`: when the token that minted this one was issued
 
     def limit(self) -> Limit:
         """Returns what a minted token allows: its main set of permissions, and the optional second

@@ -7,7 +7,7 @@ HEAD. Only the API shows what only such a ref reaches, by its id, to callers who
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 
 from quorepo.cluster.state.lookups.key_ranges import at_or_below
@@ -15,7 +15,7 @@ from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.open_past import SINCE_CREATION_MS
 from quorepo.rpc.edge.reads.repository_view import DerivedView, RepositoryView
-from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.rights import Identity, Resource
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.git.protocol.ref_table import RefMap
@@ -28,6 +28,8 @@ class VisibleRefs:
     def __init__(self, guard: Guard, git: GitSection) -> None:
         self._guard = guard
         self._git = git
+        # `ForkWalks.readable`. The wiring sets it, because it needs the workers.
+        self.readable: Callable[[RepositoryView, Collection[bytes]], Awaitable[set[bytes]]]
 
     def hidden_from(self, identity: Identity) -> tuple[bytes, ...]:
         """Returns the ref prefixes that are hidden from a caller; empty if it sees all refs."""
@@ -40,26 +42,47 @@ class VisibleRefs:
         hidden = self.hidden_from(identity)
         return _Visible(view, hidden, ReadablePast()) if hidden else view
 
-    def read_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
+    async def read_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
         """Returns the view without the refs and the unreachable objects that are hidden from an API
         caller.
         """
         hidden = self.hidden_from(identity)
-        past = self._readable_past(identity, view, hidden)
+        past = await self._readable_past(identity, view, hidden)
         return _Visible(view, hidden, past) if past.since_ms else self.shown_to(identity, view)
 
-    def fetched_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
+    async def fetched_by(self, identity: Identity, view: RepositoryView) -> RepositoryView:
         """Returns the view for a caller's fetch. It differs from `read_by` only for those who may
         read the whole past: they too get only what a visible ref has reached.
         """
         hidden = self._git.hidden_prefixes
-        past = self._readable_past(identity, view, hidden)
+        past = await self._readable_past(identity, view, hidden)
         return _Visible(view, hidden, past._replace(since_ms=past.since_ms or SINCE_CREATION_MS))
 
-    def _readable_past(
+    async def may_fetch(self, identity: Identity, view: RepositoryView, oid: bytes) -> bool:
+        """Returns whether an object is stored, and every interface gives it to this caller."""
+        return bool(await self.readable(await self.fetched_by(identity, view), [oid]))
+
+    async def _readable_past(
         self, identity: Identity, view: RepositoryView, hidden: tuple[bytes, ...]
     ) -> ReadablePast:
-        return ReadablePast(self._guard.readable_since_ms(identity, view), hidden)
+        """Returns what a caller may read of the past: what refs have reached in its time, and the
+        commit that its token names.
+        """
+        past = ReadablePast(self._guard.readable_since_ms(identity, view), hidden)
+        named = identity.commit
+        if (
+            named is None
+            or past.since_ms <= SINCE_CREATION_MS
+            or len(named.oid) != view.object_format.hash_bytes
+            or not named.limit.allows("read", Resource(view.path, view.repository_id))
+        ):
+            return past
+
+        # Most jobs name a commit that they may read anyway, and then share the cached walks.
+        is_needed = not await self.readable(_Visible(view, hidden, past), [named.oid])
+        if is_needed and await self.may_fetch(named.signer, view, named.oid):
+            return past._replace(commits=(named.oid,))
+        return past
 
     def check_not_hidden(self, identity: Identity, names: Iterable[bytes]) -> None:
         """Checks a change of refs, without revealing whether a hidden ref exists.

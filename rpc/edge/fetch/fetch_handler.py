@@ -371,7 +371,7 @@ class FetchHandler:
         """
         view, wants = self._view, self._request.wants
         others = await self._off_loop(lambda: sorted(set(wants).difference(view.git_view().tips())))
-        seen = self._parts.visible_refs.fetched_by(required_request().identity, view)
+        seen = await self._parts.visible_refs.fetched_by(required_request().identity, view)
         readable = await self._parts.fork_walks.readable(seen, others)
         for oid in others:
             if oid not in readable:

@@ -137,7 +137,7 @@ class StoredRepository(ServedRepository):
         if AT in self._path:
             return await self._infos_by_refs(view, request)
 
-        seen = parts.visible_refs.fetched_by(required_request().identity, view)
+        seen = await parts.visible_refs.fetched_by(required_request().identity, view)
         oids = list(await parts.fork_walks.readable(seen, request.oids))
         infos = await parts.builds.run(ObjectInfos(tuple(oids), oids), view.describe())
         return list(map(dict(zip(oids, infos, strict=True)).get, request.oids))

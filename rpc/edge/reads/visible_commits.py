@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from quorepo.rpc.edge.reads.history import HistoryReads, head_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -68,7 +68,7 @@ class VisibleCommits:
     def __init__(
         self,
         history: HistoryReads,
-        fetched_by: Callable[[Identity, RepositoryView], RepositoryView],
+        fetched_by: Callable[[Identity, RepositoryView], Awaitable[RepositoryView]],
     ) -> None:
         """`fetched_by` is that of `VisibleRefs`."""
         self._history = history
@@ -156,7 +156,7 @@ class VisibleCommits:
             kind, stored = history.objects.object_type, revisions.candidates(history, start)
             return history.readable_ids([oid for oid in stored if kind(oid) == COMMIT])
 
-        seen = self._fetched_by(required_request().identity, view)
+        seen = await self._fetched_by(required_request().identity, view)
         commits = await self._history.read(seen, readable, small=True)
         found = sorted(oid for oid in commits if oid.hex().startswith(start))
         if len(found) > 1:

@@ -65,6 +65,7 @@ class Limit(NamedTuple):
     repository_ids: frozenset[str] = frozenset()
     refs: tuple[RefLimit, ...] | None = None  # None: all refs
     is_minted: bool = False  # the cluster signed it, not an issuer
+    is_for_commit: bool = False  # minted with a commit, so it lacks its minter's other past
     parts: tuple[Limit, ...] = ()  # such as a job's bindings: one of them must allow the action
     missed: tuple[tuple[str, Limit], ...] = ()  # bindings that the job does not match, and why
 
@@ -97,6 +98,14 @@ class Proof(NamedTuple):
 
     kind: Literal["token", "key", "signed"]
     value: bytes  # the SHA-256 of a token or an SSH key; a signed token itself
+
+
+class NamedCommit(NamedTuple):
+    """A commit that a signed token may read with its history, as long as its signer may."""
+
+    oid: bytes
+    limit: Limit  # names its one repository
+    signer: Identity  # the credential that minted the token, or its issuer
 
 
 class Revalidator(Protocol):
@@ -135,6 +144,7 @@ class Identity:
     meets_seals: bool = False  # a user of the file, from whom sealed repositories are hidden
     label: str = ""  # a readable name from a token's claim; only for display
     issued_ms: int = dataclasses.field(default=0, compare=False)  # of a signed token; 0: unknown
+    commit: NamedCommit | None = None
     # Of a token in the directory, or of the one that began a minted token's chain; for the audit.
     token_id: str = dataclasses.field(default="", compare=False)
 

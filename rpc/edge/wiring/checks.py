@@ -62,6 +62,8 @@ def wire_policy(
         directory=replica.directory,
         guard=access.guard,
         logins=access.logins,
+        reads=replica.reads,
+        visible_refs=access.visible_refs,
         advertise=config.advertise,
         git=config.git,
     )

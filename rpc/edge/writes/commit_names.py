@@ -123,7 +123,7 @@ class CommitNames:
             objects = describe(layout, new_repository_id(), (), target.object_format)
         else:
             objects = target.view.describe()
-            shown = self.visible_refs.read_by(ctx.identity, target.view)
+            shown = await self.visible_refs.read_by(ctx.identity, target.view)
             if shown.hides_refs or shown.hides_unreached:  # a hidden commit must stay unknown
                 tips = await states.in_thread(lambda: list(shown.refs_view().tips()))
                 tips += [value for _, value in refs]

@@ -9,6 +9,7 @@ from support.access import add_user, grant, mint
 from support.edge import TOKEN
 from support.git import WorkTree, git
 from support.grpc_api import serving_api
+from support.issuers import Platform
 from support.lfs_http import Lfs
 from support.lfs_pointers import pointer
 from support.pages import Browser
@@ -36,6 +37,8 @@ CALLERS = {
     "earlier job": ("team/app", PRESENT | PAST, set()),
     "later reader": ("team/app", PRESENT, set()),
     "later job": ("team/app", PRESENT, set()),
+    "later job with a commit": ("team/app", PRESENT | {"below a deleted tip"}, set()),
+    "issuer's job with a commit": ("team/app", PRESENT | {"below a forced tip"}, set()),
     "user of @anyone": ("team/app", PRESENT, set()),
     "anonymous": ("team/app", PRESENT, set()),
     "writer of a fork": ("forks/app", PRESENT, {"hidden"}),
@@ -109,6 +112,10 @@ def site(tmp_path_factory):
         users |= {"user of @anyone": add_user(api), "writer of a fork": add_user(api, "write")}
         tokens |= {name: user.token for name, user in users.items()}
         tokens["later job"] = mint(api, "team/")
+        tip = work.git("rev-parse", "below-a-deleted-tip").stdout.strip()
+        tokens["later job with a commit"] = client.access.mint_token("team/app", commit=tip).token
+        claims = {"commit": objects["below a forced tip"]["commit"], "iat": 660, "exp": 3600}
+        tokens["issuer's job with a commit"] = Platform(api, "team").token(**claims)
         keys = {name: folder / f"key{number}" for number, name in enumerate(users)}
         for name, key in keys.items():
             client.users.add_key(users[name].user, make_key(key))

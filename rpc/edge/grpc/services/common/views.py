@@ -75,10 +75,10 @@ class Views:
             view = await self._reads.find(path, consistency="local")
             if view is not None and _reached(view, consistency.at_least):
                 await self._check_ancestor(view, consistency.at_least)
-                return self._visible_refs.read_by(caller(), view)
+                return await self._visible_refs.read_by(caller(), view)
 
         found = await self._open(context, path, is_local=level == "local")
-        view = self._visible_refs.read_by(caller(), found)
+        view = await self._visible_refs.read_by(caller(), found)
         if level == "at_least":
             # This read was linearizable, so waiting for replication would not bring the revision.
             wanted = consistency.at_least
@@ -116,7 +116,7 @@ class Views:
         if _level(consistency) == "linearizable":
             view = await self._reads.find(normalize_address(path), consistency="local")
         if view is not None and [view.row.incarnation, view.row.counter] >= seen:
-            view = self._visible_refs.read_by(caller(), view)
+            view = await self._visible_refs.read_by(caller(), view)
         else:
             view = await self.open(context, path, consistency)
         await self._check_ancestor(view, common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
