@@ -9,22 +9,32 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import logging
 import os
 from collections.abc import Callable, Container
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, Final
 
-from quorepo.storage.disk.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
-from quorepo.storage.errors import StorageFull
+from quorepo.storage.disk.layout import (
+    CHANGES_KIND,
+    COMMITS_KIND,
+    ROOTS_KIND,
+    GroupLayout,
+    fsync_dir,
+)
+from quorepo.storage.errors import QuorepoError, StorageFull
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.git.tables.commit_graph import (
     GRAPH_OBJECTS_MIN,
     encode_closed_graph,
     scan_commits,
+    stage_commit_graph,
 )
 from quorepo.storage.git.tables.derived import stage_derived
 from quorepo.storage.git.tables.entry_types import entry_types, stage_entry_table
+from quorepo.storage.git.tables.pack_changes import SMALL_CHANGES_OBJECTS_MIN
+from quorepo.storage.git.tables.pack_changes_build import build_pack_changes
 from quorepo.storage.git.tables.roots import find_roots, merged_roots
 from quorepo.storage.maintenance.delta_search import DeltaSearch, SearchOptions
 from quorepo.storage.maintenance.islands import Islands
@@ -41,9 +51,16 @@ from quorepo.storage.packs.packfile import (
     PackFile,
 )
 from quorepo.storage.packs.packindex import write_index
+from quorepo.storage.processes.logs import fields
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
+from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
+
+log = logging.getLogger(__name__)
 
 _BUFFER_BYTES: Final = 1 << 20
+_TABLED_OBJECTS_MAX: Final = 250_000  # a larger merge would be delayed by more than ten seconds
+# About three times the usual CPU time. A few commits can make it compare a million files each.
+_TABLES_S_FREE, _TABLES_S_PER_OBJECT = 0.5, 0.0001
 
 
 def merge_packs(
@@ -123,6 +140,30 @@ def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pru
     if roots.is_usable and pack.object_count >= GRAPH_OBJECTS_MIN:
         width = parts.object_format.hash_bytes
         stage_derived(layout, digest, COMMITS_KIND, encode_closed_graph(digest, width, commits))
+
+
+def stage_tables(
+    layout: GroupLayout, stored: PackSet, old: Container[bytes], new: IngestResult
+) -> None:
+    """Writes the table of changes and the commit graph of a merged pack, which replaces the packs
+    `old` of the whole repository `stored`. They are replicated with it, so one node makes them.
+
+    If that fails or takes long, the merge must still go on. Each node then derives them later.
+    """
+    if not SMALL_CHANGES_OBJECTS_MIN <= new.object_count <= _TABLED_OBJECTS_MAX:
+        return
+    pack = PackFile(*layout.quarantine_paths(new.digest), new.digest, stored.object_format)
+    staying = [one for one in stored.packs if one.digest not in old]
+    objects = PackSet([pack, *staying], stored.object_format)
+
+    try:
+        with CpuBudget(_TABLES_S_FREE + _TABLES_S_PER_OBJECT * new.object_count) as budget:
+            budget.call(stage_commit_graph, layout, stored, pack)
+            content = budget.call(build_pack_changes, objects, pack, lambda _: None)
+    except (CpuTimeSpent, MemoryError, QuorepoError) as error:
+        log.info("merged pack has no tables yet", extra=fields(error=repr(error)))
+    else:
+        stage_derived(layout, new.digest, CHANGES_KIND, content)
 
 
 def _store(

@@ -1,9 +1,9 @@
 """Builds the derived files (lookup tables) of packs before a client has to wait for them.
 
 Owns when: as soon as this node reads a repository with a large pack that lacks one of its tables.
-That happens on every node, after each large push and each consolidation. A separate worker process
-of the lowest priority handles one pack at a time. Nothing depends on it: until the files are there
-fetches are answered in another way.
+That happens on every node after each large push. Merged packs mostly arrive with their tables. A
+separate worker process of the lowest priority handles one pack at a time. Nothing depends on it:
+until the files are there fetches are answered in another way.
 
 The smaller packs of a large repository get a table of changes too, but only once they add up to
 some hundred objects, because a worker process has to start for it.
@@ -11,8 +11,8 @@ some hundred objects, because a worker process has to start for it.
 An evicted pack gets its files after its load, and a damaged pack after its healing. A fork that
 is older than the files links to those of its source, or of another fork of that source.
 
-A busy repository gets a merged pack every few seconds, and the next merge replaces it. So such a
-repository is looked at only once a minute, or when its changes have stopped.
+The packs of a busy repository are merged within seconds. So such a repository is looked at only
+once a minute, or when its changes have stopped.
 """
 
 from __future__ import annotations
@@ -56,8 +56,6 @@ _PAUSE_S = 60.0
 _BUSY_REVISIONS = 50  # within a pause
 _QUIET_S = 2.0
 _BATCH_OBJECTS_MIN = 400
-# A table is stored only after all small packs were hashed, which must not dwarf the work itself.
-_HASHED_BYTES_PER_OBJECT_MAX = 250_000
 
 
 @dataclasses.dataclass(slots=True)
@@ -71,6 +69,11 @@ class _Pause:
     put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest check
 
 
+def needs_tables(rows: Sequence[PackRow]) -> bool:
+    """Returns whether a repository with these packs is large enough for tables of changes."""
+    return sum(row.object_count for row in rows) >= CHANGES_OBJECTS_MIN
+
+
 def packs_without_tables(
     repository: PackSetDescription,
     rows: Sequence[PackRow],
@@ -79,11 +82,9 @@ def packs_without_tables(
     """Returns the digests of a repository's packs on this disk that are large enough for
     precomputed lookup tables, which speed up reads, and still lack one.
     """
-    if sum(row.object_count for row in rows) < CHANGES_OBJECTS_MIN:
+    if not needs_tables(rows):
         return []
-    small_bytes = sum(row.pack_bytes for row in rows if row.object_count < CHANGES_OBJECTS_MIN)
-    objects_min = max(SMALL_CHANGES_OBJECTS_MIN, small_bytes // _HASHED_BYTES_PER_OBJECT_MAX)
-    objects_min = min(objects_min, CHANGES_OBJECTS_MIN)
+    objects_min = min(SMALL_CHANGES_OBJECTS_MIN, CHANGES_OBJECTS_MIN)
     rows = [row for row in rows if row.object_count >= objects_min and not is_queued(row.digest)]
     if not rows:
         return []

@@ -32,9 +32,14 @@ from itertools import chain
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.disk.layout import COMMITS_KIND
+from quorepo.storage.disk.layout import COMMITS_KIND, GroupLayout
 from quorepo.storage.errors import CorruptPack, LimitExceeded
-from quorepo.storage.git.tables.derived import has_derived, read_verified, write_derived
+from quorepo.storage.git.tables.derived import (
+    has_derived,
+    read_verified,
+    stage_derived,
+    write_derived,
+)
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.packs.pack_memory import ID_BYTES
 from quorepo.storage.packs.pack_set import PackSet
@@ -228,6 +233,23 @@ def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
     _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
 
 
+def stage_commit_graph(layout: GroupLayout, stored: PackSet, pack: PackFile) -> None:
+    """Builds the graph of a pack in quarantine whose objects are all among `stored`, and writes its
+    file if the pack is large.
+
+    The generations of a small pack ignore the other packs, so they only order its own commits.
+    """
+    commits = scan_commits(stored, pack)
+    is_large = pack.object_count >= GRAPH_OBJECTS_MIN
+    others = commit_graphs(stored) if is_large else []
+    _assign_generations([commits], [graph.get for graph in others])
+    _graphs[pack] = CommitGraph(commits)
+
+    if is_large and _verify_source_packs(stored, []):
+        content = _encode(pack.digest, pack.object_format.hash_bytes, commits)
+        stage_derived(layout, pack.digest, COMMITS_KIND, content)
+
+
 def has_commit_graphs(objects: PackSet) -> bool:
     """Returns whether the commit graphs of all packs load in milliseconds, because each large pack
     has one in memory or on disk.
@@ -325,7 +347,7 @@ def _finish(objects: PackSet, found: Mapping[PackFile, CommitGraph]) -> None:
         if pack.object_count >= GRAPH_OBJECTS_MIN or _is_heavy(pack, graph)
     ]
     stored = {}
-    if large and verify_source_packs(objects, large):
+    if large and _verify_source_packs(objects, large):
         for pack in large:
             write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, found[pack].parsed))
             stored[pack] = _read(pack)
@@ -345,7 +367,7 @@ def _keep(pack: PackFile, graph: CommitGraph) -> None:
     _graphs[pack] = graph
 
 
-def verify_source_packs(objects: PackSet, packs: Sequence[PackFile]) -> bool:
+def _verify_source_packs(objects: PackSet, packs: Sequence[PackFile]) -> bool:
     """Returns whether the packs from which commit graphs are computed have valid checksums:
     `packs`, and all other packs without a stored commit graph.
 

@@ -10,9 +10,10 @@ the offset and base of each entry, for a clone with gaps. `pack_changes_build.py
 it, readers fall back to reading trees.
 
 The *number* of an entry is its place in the order of the file. The *rank* of a commit is its place
-in the order of generation, so parents come first. A commit is *complete* when all that it changed
-is in the pack; nothing is known here of one that is not. A tree that a commit puts at several paths
-is compared at only one of them. A complete commit is *exhaustive* if it is known to have none.
+in an order that has parents first, by generation if the pack is closed. A commit is *complete* when
+all that it changed is in the pack; nothing is known here of one that is not. A tree that a commit
+puts at several paths is compared at only one of them. A complete commit is *exhaustive* if it is
+known to have none.
 """
 
 from __future__ import annotations

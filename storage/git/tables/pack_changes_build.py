@@ -1,7 +1,7 @@
 """Builds the table of the objects that each commit of a pack changed (`pack_changes.py`).
 
 It compares each commit's trees with those of all its parents, in whichever pack they are. It reads
-every tree of the pack once, about 50 µs each, so it belongs in a background job.
+every tree of the pack once, about 50 µs each, so it belongs in a merge or a background job.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.objects.tree_deltas import Entry
 from quorepo.storage.git.objects.tree_entries import TreeEntries, version_kind
 from quorepo.storage.git.objects.tree_modes import KIND_OF
-from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of, verify_source_packs
-from quorepo.storage.git.tables.commit_reader import CommitReader
+from quorepo.storage.git.tables.commit_graph import Commit, commit_graph_of, read_commit
 from quorepo.storage.git.tables.derived import write_derived
 from quorepo.storage.git.tables.entry_types import entry_types
 from quorepo.storage.git.tables.pack_changes import (
@@ -41,11 +40,18 @@ def write_pack_changes(
     objects: PackSet, pack: PackFile, progress: Callable[[str], None] = lambda text: None
 ) -> None:
     """Builds and stores the derived file that lists which objects each commit of a pack changed. It
-    stores nothing unless the packs that it read have correct checksums.
+    stores nothing unless the pack has correct checksums.
     """
-    tables = _Builder(objects, pack).build(progress)
-    if verify_source_packs(objects, [pack]):
-        write_derived(pack, CHANGES_KIND, encode_changes(pack, tables))
+    content = build_pack_changes(objects, pack, progress)
+    if pack.is_sound():
+        write_derived(pack, CHANGES_KIND, content)
+
+
+def build_pack_changes(objects: PackSet, pack: PackFile, progress: Callable[[str], None]) -> bytes:
+    """Returns the content of a pack's table of changes. Raises DamagedPack if an object of another
+    pack has a wrong hash.
+    """
+    return encode_changes(pack, _Builder(objects, pack).build(progress))
 
 
 def _number_of(pack: PackFile, oid: bytes) -> int:
@@ -56,8 +62,8 @@ def _number_of(pack: PackFile, oid: bytes) -> int:
 class _CheckedOutside(PackSet):
     """A pack set that verifies the hash of each object that it reads from any pack but `pack`.
 
-    Building the table of changes for `pack` reads only a few trees from the other packs. Those
-    packs may be too large to checksum in full each time a table is built.
+    Building the table of changes for `pack` reads only a few commits and trees from the other
+    packs. Those may be too large to checksum in full each time a table is built.
     """
 
     def __init__(self, objects: PackSet, pack: PackFile) -> None:
@@ -92,8 +98,9 @@ class _Builder:
     def __init__(self, objects: PackSet, pack: PackFile) -> None:
         self._objects = objects
         self._pack = pack
-        self._reader = CommitReader(objects)
-        self._trees = _SharedDifferences(_CheckedOutside(objects, pack))
+        self._graph = commit_graph_of(objects, pack)
+        self._checked = _CheckedOutside(objects, pack)
+        self._trees = _SharedDifferences(self._checked)
         self._tables = ChangeTables()
         # Not a table of all ids, which would take 150 bytes for each.
         self._number = lru_cache(_NUMBERS_KEPT)(partial(_number_of, pack))
@@ -102,8 +109,8 @@ class _Builder:
         """Builds the tables of what each commit of the pack changed."""
         tables = self._tables
         self._describe_entries()
-        oids = commit_graph_of(self._objects, self._pack).oids()
-        commits = [self._reader.get(oid) for oid in oids]
+        oids = self._graph.oids()
+        commits = list(map(self._commit, oids))
         order = sorted(range(len(oids)), key=lambda place: (commits[place].generation, place))
         tables.ranks = array("I", bytes(4 * len(oids)))
         for rank, place in enumerate(order):
@@ -117,6 +124,9 @@ class _Builder:
         tables.starts.append(len(tables.entries))
         tables.path_starts.append(len(tables.paths))
         return tables
+
+    def _commit(self, oid: bytes) -> Commit:
+        return self._graph.get(oid) or read_commit(self._checked, oid)
 
     def _describe_entries(self) -> None:
         """Adds the type, offset and delta base of every pack entry to the tables."""
@@ -139,7 +149,7 @@ class _Builder:
         for parent in parents[1:]:
             tables.extras.extend((rank, parent))
         tables.starts.append(len(tables.entries))
-        bases = [self._reader.get(parent).tree for parent in commit.parents]
+        bases = [self._commit(parent).tree for parent in commit.parents]
         tables.path_starts.append(len(tables.paths))
         tables.paths.extend(self._paths(commit.tree, bases[0]) if bases else [ANY_PATH])
         changed, is_exhaustive = self._changed(commit.tree, bases)

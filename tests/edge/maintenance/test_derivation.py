@@ -128,9 +128,9 @@ def test_the_small_packs_of_a_large_repository_get_tables_in_batches(tmp_path):
     repository = describe(GroupLayout(tmp_path, 1), "0" * 32, [], ObjectFormat.SHA1)
     rows = []
 
-    def add(objects, pack_bytes=1000):
+    def add(objects):
         digest = bytes([len(rows)]) * 32
-        rows.append(SimpleNamespace(digest=digest, object_count=objects, pack_bytes=pack_bytes))
+        rows.append(SimpleNamespace(digest=digest, object_count=objects))
         pack, _ = repository.layout.pack_paths(repository.repository_id, digest)
         pack.parent.mkdir(parents=True, exist_ok=True)
         pack.touch()
@@ -149,5 +149,3 @@ def test_the_small_packs_of_a_large_repository_get_tables_in_batches(tmp_path):
     assert add(300) == []
     assert add(63) == []
     assert add(100) == [2, 4]
-    assert add(1, pack_bytes=1 << 30) == []  # each table would hash it
-    assert add(2000) == [6]

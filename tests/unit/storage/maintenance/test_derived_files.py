@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from itertools import repeat
 from unittest import mock
 
 import pytest
@@ -17,12 +18,14 @@ from quorepo.storage.git.tables.pack_changes_build import write_pack_changes
 from quorepo.storage.git.tables.roots import pack_roots
 from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.maintenance import consolidate
+from quorepo.storage.maintenance.maintenance_jobs import Consolidate
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs import packfile
 from quorepo.storage.packs.index_tables import PackIndex
 from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.verify import ingest
+from quorepo.storage.workers.jobs import JobContext
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +51,7 @@ def checked_kinds(store):
     commit_graph.commit_graphs(objects)
     for pack in objects.packs:
         pack_roots(objects, pack)
+        write_pack_changes(objects, pack)
     assert written == {path: path.read_bytes() for path in written}
     return sorted(path.suffix for path in written)
 
@@ -94,6 +98,44 @@ def test_a_merge_of_the_newer_packs_stores_no_graph_of_them(tmp_path):
     before = set(store.layout.state_dir.rglob("*.commits"))
     merge(store, store.digests[1:])
     assert set(store.layout.state_dir.rglob("*.commits")) == before
+
+
+def merge_with_tables(store, digests):
+    job = Consolidate(frozenset(digests), store.layout.new_upload(), with_tables=True)
+    switch(store, job.run(JobContext(store.description())), digests)
+    return sorted(
+        path.suffix for path in derived_files(store) if store.digests[-1].hex() in path.name
+    )
+
+
+@pytest.mark.parametrize("kept", [0, 1])
+def test_a_merge_in_a_large_repository_brings_the_tables_that_a_node_would_derive(tmp_path, kept):
+    store, _ = pushed_in_steps(tmp_path, 1, 4)
+    assert merge_with_tables(store, store.digests[kept:]) == [".changes4", ".commits", ".roots"]
+    checked_kinds(store)
+
+
+def test_a_small_merged_pack_gets_its_table_without_the_graphs_of_other_packs(
+    tmp_path, monkeypatch
+):
+    store, _ = pushed_in_steps(tmp_path, 1, 4)
+    monkeypatch.setattr(commit_graph, "GRAPH_OBJECTS_MIN", 10_000)
+    monkeypatch.setattr(commit_graph, "commit_graphs", mock.Mock(side_effect=AssertionError))
+    assert merge_with_tables(store, store.digests[1:]) == [".changes4", ".roots"]
+
+
+def test_a_merge_whose_tables_take_too_long_goes_on_without_them(tmp_path, monkeypatch):
+    store, _ = pushed_in_steps(tmp_path, 1, 4)
+    monkeypatch.setattr(consolidate, "build_pack_changes", lambda *_: all(1 for _ in repeat(1)))
+    monkeypatch.setattr(consolidate, "_TABLES_S_FREE", 0.01)
+    assert ".changes4" not in merge_with_tables(store, store.digests[1:])
+
+
+def test_damage_in_a_pack_that_stays_costs_a_merge_only_its_tables(tmp_path, monkeypatch):
+    monkeypatch.setattr(consolidate, "SMALL_CHANGES_OBJECTS_MIN", 1)
+    store, oids = two_pushes(tmp_path)
+    with damaged(store, oids[4], oids[1]):
+        assert ".changes4" not in merge_with_tables(store, store.digests[1:])
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 200])
