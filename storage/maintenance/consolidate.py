@@ -88,12 +88,13 @@ def merge_packs(
         with upload.open("x+b", buffering=_BUFFER_BYTES) as file:
             merger = Merger(file, packs, keep, progress, islands)
             is_searched = _write_entries(merger, packs, options, islands)
-            if not merger.numbers:
-                return None
-
-            if options and options.gain_min and file.tell() > (1 - options.gain_min) * old_bytes:
+            new_bytes = file.tell() if merger.numbers else old_bytes
+            if options and options.gain_min and new_bytes > (1 - options.gain_min) * old_bytes:
                 # The old packs stay. The mark keeps the same search from running again soon.
                 mark_searched(max(packs.packs, key=lambda pack: pack.pack_bytes), old_bytes)
+                return None
+
+            if not merger.numbers:
                 return None
             result = _store(merger, file, upload, index_path, layout)
 
@@ -116,8 +117,15 @@ def merge_packs(
 def _write_entries(
     merger: Merger, packs: SourcePacks, options: SearchOptions | None, islands: Islands | None
 ) -> bool:
-    """Writes all objects by type; returns whether a search for deltas ran and finished in time."""
-    search = DeltaSearch(merger, packs, options, islands) if options and options.cpu_s_max else None
+    """Writes all objects by type, or none if a sample shows that the pack would save too little.
+    Returns whether a search for deltas ran and finished in time.
+    """
+    search = None
+    if options and options.cpu_s_max:
+        search = DeltaSearch(merger, packs, options, islands)
+        if options.may_estimate and options.gain_min and not search.may_save(options.gain_min):
+            return False
+
     for kind in (COMMIT, TAG, TREE, BLOB):  # git's order: a partial clone is the start of the pack
         if search is not None:
             search.write(kind)

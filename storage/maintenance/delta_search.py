@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from quorepo.storage.git.objects.deltas import DELTA_OBJECT_BYTES_MAX
 from quorepo.storage.git.tables.entry_types import entry_types
+from quorepo.storage.maintenance.gain_estimate import may_save
 from quorepo.storage.maintenance.islands import OTHERS, Islands
 from quorepo.storage.maintenance.merger import (
     CHAIN_DEPTH_MAX,
@@ -49,6 +50,7 @@ class SearchOptions(Struct, frozen=True):
     # The values of all branches and tags. If given, the merge keeps islands apart, and its job
     # needs all packs of the repository.
     branches: Sequence[bytes] | None = None
+    may_estimate: bool = False  # the search is skipped if a sample saves less than `gain_min`
 
 
 class _Stored(Struct):
@@ -91,6 +93,10 @@ class DeltaSearch:
         self._share_s = options.cpu_s_max / 3  # each for the walk, the trees and the blobs
         self._deadline_s = time.thread_time() + self._share_s
         self._walk.run(options.head, done, self._must_stop)
+
+    def may_save(self, part: float) -> bool:
+        """Returns whether the search may save this part of the packs' bytes, by a sample."""
+        return may_save(self._packs, self._walk.lineage_of, self._searched, part)
 
     def write(self, kind: int) -> None:
         """Writes trees or blobs (`kind`) to the merged pack, as deltas among the versions of each

@@ -132,6 +132,49 @@ def test_a_bundle_with_a_new_name_in_each_commit_gets_deltas(tmp_path):
     assert consolidate(history.store, head=history.head).pack_bytes < 1.25 * history.git_bytes()
 
 
+def push_versions(store, content_of):
+    """Pushes 30 commits of 20 whole files each, in one pack."""
+    writer, parents = PackWriter(), []
+    for version in range(30):
+        entries = []
+        for number in range(20):
+            name, content = content_of(number, version)
+            writer.whole(BLOB, content)
+            entries.append(("100644", name, object_id(BLOB, content)))
+        root = tree(*entries)
+        made = commit(object_id(TREE, root), parents)
+        writer.whole(TREE, root)
+        writer.whole(COMMIT, made)
+        parents = [object_id(COMMIT, made)]
+    store.add(writer.finish())
+
+
+def noise(*seed):
+    return random.Random(str(seed)).randbytes(1000)
+
+
+def test_a_repack_of_unrelated_versions_ends_after_its_sample(tmp_path):
+    store = PackStore(tmp_path)
+    push_versions(store, lambda number, version: (b"%02d" % number, noise(number, version)))
+    with mock.patch.object(merger.Merger, "write_delta", side_effect=AssertionError):
+        assert consolidate(store, gain_min=0.1, may_estimate=True) is None
+    [pack] = store.packs.packs
+    assert searched_bytes(pack.path, pack.digest) == pack.pack_bytes
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_sample_finds_one_edited_file_among_unrelated_versions(tmp_path, is_renamed):
+    def content_of(number, version):
+        if number:
+            return b"%02d" % number, noise(number, version)
+        edited = b"".join(map(noise, range(5))) + b"%d" % version
+        return b"00.%d" % (version * is_renamed), edited
+
+    store = PackStore(tmp_path)
+    push_versions(store, content_of)
+    assert consolidate(store, gain_min=0.1, may_estimate=True) is not None
+
+
 def test_a_long_history_needs_one_whole_copy_and_bounded_chains(tmp_path):
     history = History(tmp_path)
     for _ in range(3):
