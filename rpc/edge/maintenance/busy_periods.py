@@ -41,8 +41,8 @@ class BusyPeriod(NamedTuple):
 
 
 def leaves_search_to_repack(chosen: Sequence[PackRow], packs: Sequence[PackRow]) -> bool:
-    """Returns whether a quick merge of `chosen`, among a repository's `packs`, should only copy
-    objects and leave the delta search to a later repack.
+    """Returns whether an automatic merge of `chosen`, among a repository's `packs`, should only
+    copy objects and leave the delta search to a later repack.
 
     It does if most of them came within minutes, and either of these holds:
 

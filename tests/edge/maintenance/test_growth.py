@@ -18,7 +18,8 @@ from support.repositories.packing import git_bytes
 from support.waiting import eventually
 
 from quorepo.rpc.edge.background import IDLE
-from quorepo.rpc.edge.maintenance import busy_periods, consolidation, pace
+from quorepo.rpc.edge.maintenance import busy_periods, consolidation, derivation, pace
+from quorepo.storage.git.tables.pack_changes import pack_changes
 from quorepo.storage.maintenance.delta_search import SearchOptions
 from quorepo.storage.maintenance.search_marks import mark_searched
 from quorepo.types import FileAction
@@ -124,6 +125,25 @@ def test_under_many_pushes_a_short_merge_leaves_the_deltas_to_a_repack(repos, pa
     assert max(repos.packs(path).values()) > 7 * SIZE
     repos.maintain()
     assert repos.size(path) < 1.1 * SIZE
+
+
+def test_under_many_pushes_the_merge_of_a_scan_leaves_the_deltas_to_a_repack(repos, path):
+    repos.edit(path, PACKS_MAX + 1)
+    repos.server.do(repos.maintenance._due.changed())
+    repos.server.do(repos.maintenance._search())
+    assert max(repos.packs(path).values()) > 7 * SIZE
+    repos.maintain()
+    assert repos.size(path) < 1.1 * SIZE
+
+
+def test_a_merged_pack_arrives_with_its_table_of_changes(repos, path, work, monkeypatch):
+    monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
+    for version in range(2):
+        work.commit("files", {f"f{n}": b"%d %d" % (n, version) for n in range(40)})
+        work.git("push", "--quiet", repos.server.url(path), "main")
+    repos.client.repositories.optimize(path)
+    view = repos.view(path)
+    assert pack_changes(view.packs, *view.packs.packs).commit_count == 2
 
 
 def push_edits(repos, path, work, count):
