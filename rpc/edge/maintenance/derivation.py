@@ -11,8 +11,8 @@ some hundred objects, because a worker process has to start for it.
 An evicted pack gets its files after its load, and a damaged pack after its healing. A fork that
 is older than the files links to those of its source, or of another fork of that source.
 
-The packs of a busy repository are merged within seconds. So such a repository is looked at only
-once a minute, or when its changes have stopped.
+The small packs of a busy repository are merged within seconds, so they wait until its changes have
+stopped. Its large packs are looked at once a minute.
 """
 
 from __future__ import annotations
@@ -77,32 +77,34 @@ def needs_tables(rows: Sequence[PackRow]) -> bool:
 def packs_without_tables(
     repository: PackSetDescription,
     rows: Sequence[PackRow],
-    is_queued: Callable[[bytes], bool] = lambda digest: False,
+    is_seen: Callable[[bytes], bool] = lambda digest: False,
+    on_complete: Callable[[bytes], None] = lambda digest: None,
 ) -> list[bytes]:
     """Returns the digests of a repository's packs on this disk that are large enough for
-    precomputed lookup tables, which speed up reads, and still lack one.
+    precomputed lookup tables, which speed up reads, and still lack one. `on_complete` gets those
+    that have them all.
     """
     if not needs_tables(rows):
         return []
     objects_min = min(SMALL_CHANGES_OBJECTS_MIN, CHANGES_OBJECTS_MIN)
-    rows = [row for row in rows if row.object_count >= objects_min and not is_queued(row.digest)]
+    rows = [row for row in rows if row.object_count >= objects_min and not is_seen(row.digest)]
     if not rows:
         return []
     folder = repository.layout.pack_paths(repository.repository_id, rows[0].digest)[0].parent
     names = _listing(folder.with_name("info"))  # one call: this runs after every commit
-    rows = [
-        row
-        for row in rows
-        if derived_name(row.digest, CHANGES_KIND) not in names
-        or (
-            row.object_count >= TABLE_OBJECTS_MIN
-            and derived_name(row.digest, ENTRIES_KIND) not in names
-        )
-    ]
-    if sum(row.object_count for row in rows) < min(_BATCH_OBJECTS_MIN, CHANGES_OBJECTS_MIN):
+    lacking = []
+    for row in rows:
+        is_large = row.object_count >= TABLE_OBJECTS_MIN
+        kinds = (CHANGES_KIND, ENTRIES_KIND) if is_large else (CHANGES_KIND,)
+        if all(derived_name(row.digest, kind) in names for kind in kinds):
+            on_complete(row.digest)
+        else:
+            lacking.append(row)
+
+    if sum(row.object_count for row in lacking) < min(_BATCH_OBJECTS_MIN, CHANGES_OBJECTS_MIN):
         return []
     paths = partial(repository.layout.pack_paths, repository.repository_id)
-    return [row.digest for row in rows if exists(paths(row.digest)[0], on_error=False)]
+    return [row.digest for row in lacking if exists(paths(row.digest)[0], on_error=False)]
 
 
 def _listing(folder: Path) -> set[str]:
@@ -142,9 +144,15 @@ class Derivation:
 
     def _check(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
         key = repository.key
-        wanted = packs_without_tables(repository, rows, lambda digest: (key, digest) in self._seen)
-        if wanted:
-            with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
+        complete: list[bytes] = []
+        wanted = packs_without_tables(
+            repository, rows, lambda digest: (key, digest) in self._seen, complete.append
+        )
+        with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
+            if complete:
+                seen: dict[tuple[object, bytes], None] = {(key, one): None for one in complete}
+                self._loop.call_soon_threadsafe(lambda: self._seen.update(seen))
+            if wanted:
                 self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
 
     def _check_after_load(self, repository: PackSetDescription) -> None:
@@ -224,15 +232,20 @@ class Derivation:
             self._queue.put_nowait((Derive(digest), repository))
 
     def _watch_pause(self, repository_id: str, end_s: float, last: object) -> None:
-        """Ends a repository's cooldown at `end_s`, or earlier if its newest postponed check is
-        still `last`.
+        """Ends a repository's cooldown if its newest postponed check is still `last`, or at `end_s`
+        if it has none. A repository that is still busy then has only its large packs checked.
         """
         put_off = self._pauses[repository_id].put_off
-        if self._loop.time() >= end_s or (put_off is not None and put_off is last):
-            self._end_pause(repository_id)
-        else:
-            self._loop.call_later(_QUIET_S, self._watch_pause, repository_id, end_s, put_off)
+        is_due = self._loop.time() >= end_s
+        if put_off is last and (is_due or put_off is not None):
+            del self._pauses[repository_id]
+            if put_off is not None:
+                self._check(*put_off)
+            return
 
-    def _end_pause(self, repository_id: str) -> None:
-        if (found := self._pauses.pop(repository_id).put_off) is not None:
-            self._check(*found)
+        if is_due and put_off is not None:
+            repository, rows, counter = put_off
+            large = [row for row in rows if row.object_count >= CHANGES_OBJECTS_MIN]
+            self._check(repository, large, counter)
+            end_s += _PAUSE_S
+        self._loop.call_later(_QUIET_S, self._watch_pause, repository_id, end_s, put_off)

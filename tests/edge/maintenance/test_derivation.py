@@ -71,6 +71,15 @@ def test_the_packs_of_a_busy_repository_wait_until_it_is_quiet(server, work, pat
         work.git("push", "--quiet", server.url(path), "main")
         server.do(check())
     assert waiting == [1, 2, 2, 2]
+
+    async def minute_ends():
+        with mock.patch.multiple(derivation, CHANGES_OBJECTS_MIN=6, SMALL_CHANGES_OBJECTS_MIN=1):
+            watch(watched[0][0], 0.0, None)
+        await asyncio.sleep(0)
+
+    server.do(minute_ends())
+    assert queue.waiting == 2  # no pack is large
+
     monkeypatch.setattr(queue, "_watch_pause", watch)
     monkeypatch.setattr(derivation, "_QUIET_S", 0.01)
     server.loop.call_soon_threadsafe(watch, *watched[0])

@@ -3,6 +3,7 @@
 The tests run each job's step themselves.
 """
 
+import asyncio
 import contextlib
 import random
 import time
@@ -144,6 +145,13 @@ def test_a_merged_pack_arrives_with_its_table_of_changes(repos, path, work, monk
     repos.client.repositories.optimize(path)
     view = repos.view(path)
     assert pack_changes(view.packs, *view.packs.packs).commit_count == 2
+
+    check = repos.server.edge.maintenance.derivation.check
+    with mock.patch.object(derivation, "_listing", wraps=derivation._listing) as listing:
+        for _ in range(2):
+            check(view)
+            repos.server.do(asyncio.sleep(0))
+    assert listing.call_count == 1  # not after every later push
 
 
 def push_edits(repos, path, work, count):
