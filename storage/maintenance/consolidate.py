@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 _BUFFER_BYTES: Final = 1 << 20
 _TABLED_OBJECTS_MAX: Final = 250_000  # a larger merge would be delayed by more than ten seconds
-# About three times the usual CPU time. A few commits can make it compare a million files each.
+# At least twice the usual CPU time. One small commit can make a table compare a million files.
 _TABLES_S_FREE, _TABLES_S_PER_OBJECT = 0.5, 0.0001
 
 

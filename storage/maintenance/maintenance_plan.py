@@ -69,7 +69,7 @@ class RewriteLimit(NamedTuple):
         )
 
 
-# A short merge takes about a second to build or to check, and never waits for a longer run.
+# A short merge takes a few seconds to build or to check, and never waits for a longer run.
 SHORT: Final = RewriteLimit(32 * 1024**2, 50_000)
 
 
