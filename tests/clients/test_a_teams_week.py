@@ -11,11 +11,10 @@ from urllib.parse import urlsplit
 
 import pytest
 from support.access import unique
-from support.demo import Demo
 from support.git import git
-from support.git_lfs import NEW, OLD, LfsTree, LfsUser, held, with_git_lfs
+from support.git_lfs import NEW, OLD, LfsTree, LfsUser, held, lfs_demo, with_git_lfs
 from support.load.operators import ADA
-from support.ssh import make_key, needs_openssh
+from support.ssh import needs_openssh
 
 import quorepo
 
@@ -48,7 +47,7 @@ class PlainGit:
     def _place(self, path):
         return f"{self._folder}/{path}.git"
 
-    def job(self, path):
+    def job(self, path, commit=None):
         return self.ada
 
     def fork(self):
@@ -85,9 +84,9 @@ class Cluster:
     def _place(self, path):
         return f"{self._site}/{path}"
 
-    def job(self, path):
+    def job(self, path, commit=None):
         owner = self._as_bob if path == FORK else self._as_ada
-        token = owner.access.mint_token(self._place(path), as_name="ci").token
+        token = owner.access.mint_token(self._place(path), as_name="ci", commit=commit).token
         address = urlsplit(self._demo.nodes["n3"].http).netloc
         return reaching(f"http://ci:{token}@{address}/{self._site}")
 
@@ -175,7 +174,7 @@ class Week:
         yield "pull from upstream", (checked_out(bob), self._stored(FORK))
 
         bob.git("switch", "--create", "icon")
-        bob.commit("draft", {"icon.bin": "draft of an icon"})
+        draft = bob.commit("draft", {"icon.bin": "draft of an icon"})
         bob.git("push", "origin", "icon")
         bob.git("reset", "--soft", "main")
         bob.commit("icon", {"icon.bin": "icon"})
@@ -193,6 +192,7 @@ class Week:
 
         bob.git("push", "origin", "--delete", "icon")
         yield "a queued job after the deletion", self._built(queued_job, FORK, bob.head())
+        yield "a re-run of the first job", self._built(forge.job(FORK, draft), FORK, draft)
 
         ada.git("switch", "release")
         ada.git("cherry-pick", "main")
@@ -224,10 +224,7 @@ def with_plain_git(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("week")
-    make_key(folder / "key")
-    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub").with_lfs_over_ssh() as demo:
-        demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
+    with lfs_demo(tmp_path_factory.mktemp("week")) as demo:
         yield demo
 
 
@@ -236,7 +233,7 @@ def demo(tmp_path_factory):
     [
         pytest.param(NEW, "http"),
         pytest.param(OLD, "authenticate", marks=needs_openssh),
-        pytest.param(NEW, "transfer", marks=[needs_openssh, pytest.mark.slow]),
+        pytest.param(NEW, "transfer", marks=needs_openssh),
     ],
 )
 def test_each_step_gives_what_plain_git_gives(demo, with_plain_git, version, way, tmp_path):

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from support.demo import Demo
-from support.git_lfs import NEW, OLD, VERSIONS, LfsTree, LfsUser, held
+from support.git_lfs import NEW, OLD, VERSIONS, LfsTree, LfsUser, held, lfs_demo
 from support.lfs_http import Lfs
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 
@@ -27,10 +27,7 @@ PAIRS = (
 
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("git-lfs")
-    make_key(folder / "key")
-    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub").with_lfs_over_ssh() as demo:
-        demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
+    with lfs_demo(tmp_path_factory.mktemp("git-lfs")) as demo:
         yield demo
 
 

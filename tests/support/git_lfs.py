@@ -6,13 +6,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from support.access import unique
+from support.demo import Demo
 from support.git import ENVIRONMENT, WorkTree, git
 from support.other_clients import installed
 from support.ssh import make_key, ssh_command
@@ -73,6 +75,15 @@ class LfsTree(WorkTree):
     ) -> subprocess.CompletedProcess[str]:
         environment = {**self.environment, **(environment or {})}
         return super().git(*arguments, check=check, timeout_s=timeout_s, environment=environment)
+
+
+@contextlib.contextmanager
+def lfs_demo(folder: Path) -> Iterator[Demo]:
+    """A demo that offers git-lfs each of its ways. `ssh` has the addresses, by node."""
+    make_key(folder / "key")
+    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub").with_lfs_over_ssh() as demo:
+        demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
+        yield demo
 
 
 class LfsUser:

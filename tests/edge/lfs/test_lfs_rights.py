@@ -129,6 +129,24 @@ def test_a_token_ends_with_its_credential(api, client, lfs, app, team, kind, mon
         eventually(lambda: lfs().follow(link).status == 401)
 
 
+@pytest.mark.parametrize("reads_source", [True, False])
+def test_a_guest_of_a_public_fork_gets_its_sources_file_if_the_callback_names_that(
+    api, client, lfs, app, team, reads_source
+):
+    fork = client.repositories.fork(app, f"{team}/fork").path
+    grant(api, "@anyone", "read", fork)
+    lfs().upload(NEW)
+    listed = {"repositories": [fork, app]} if reads_source else {}
+    with serving_hook() as hook:
+        hook.answer = lambda asked: {"allow": True, "user": "ann", **listed}
+        client.callbacks.set(f"{team}/", hook.url, secret=SECRET, authenticates=True)
+        guest = lfs("of-the-forge", fork)
+        assert guest.codes("download", NEW) == ["link" if reads_source else 404]
+        if reads_source:
+            assert guest.download(NEW) == NEW
+    assert lfs("", fork).codes("download", FILE, NEW) == ["link", 404]
+
+
 def test_running_transfers_end_with_the_grant(api, lfs, app):
     user, large = add_user(api, "write", app), os.urandom(24_000_000)
     own = lfs(user.token)
