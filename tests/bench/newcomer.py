@@ -1,4 +1,4 @@
-"""How long a newcomer takes to catch up, next to `git clone --mirror` and a plain copy of the data.
+"""How long a newcomer takes to catch up, next to `git clone --mirror`.
 
     PYTHONPATH=tests python -m bench.newcomer [--mib 1024] [--rounds 1]
 
@@ -7,10 +7,9 @@ round, one after the other on the same machine and disk:
 
 - a fourth node is added: from `quorepo node add` until it votes and lacks nothing, with state, log
   and packs, each checked against its digest and synced; then it is removed;
-- `git clone --mirror` of the repository from a node (git checks and indexes what it receives);
-- rsync, or `cp -a` where there is none, of a node's folder, and `sync -f`.
+- `git clone --mirror` of the repository from a node (git checks and indexes what it receives).
 
-Prints seconds, MiB/s, and the newcomer's time over each of the others'. The newcomer is not slowed
+Prints seconds, MiB/s, and the newcomer's time over the clone's. The newcomer is not slowed
 down on purpose (raft.snapshot_bytes_per_s = 0); by default it pulls 100 MiB/s at most.
 """
 
@@ -84,18 +83,10 @@ def timed(work: Callable[[], object]) -> float:
     return time.perf_counter() - started
 
 
-def copy_of(source: Path, target: Path) -> None:
-    """A plain copy, on the disk at the end."""
-    tool = ["rsync", "-a"] if shutil.which("rsync") else ["cp", "-a"]
-    subprocess.run([*tool, f"{source}/.", str(target)], check=True)
-    subprocess.run(["sync", "-f", str(target)], check=True)
-
-
 def measure(root: Path, mib: int, rounds: int) -> None:
     """Prints a line for each round, and the ratios."""
     with Demo(root / "demo", *_UNLIMITED, base_port=free_base_port(3 + rounds)) as demo:
         fill(demo, root, mib)
-        tool = "rsync -a" if shutil.which("rsync") else "cp -a"
         print(f"{mib} MiB in packs of {_PACK_MIB} MiB; seconds (MiB/s)")
         for number in range(1, rounds + 1):
             name = f"n{3 + number}"
@@ -104,21 +95,14 @@ def measure(root: Path, mib: int, rounds: int) -> None:
             demo.cli("node", "remove", name, "--yes")
             demo.kill(name)
             shutil.rmtree(demo.nodes[name].data_dir)
-            mirror, copied = root / f"mirror-{number}", root / f"copy-{number}"
+            mirror = root / f"mirror-{number}"
             url = demo.url("n2", PATH)
             clone = ("clone", "--quiet", "--mirror", url, str(mirror))
             cloning = timed(functools.partial(git, *clone, timeout_s=3600))
-            copied.mkdir()
-            folder = demo.nodes["n2"].data_dir
-            copying = timed(functools.partial(copy_of, folder, copied))
-            for what, seconds in (
-                ("newcomer", joining), ("git clone --mirror", cloning), (tool, copying),
-            ):  # fmt: skip
+            for what, seconds in (("newcomer", joining), ("git clone --mirror", cloning)):
                 print(f"  {what:20} {seconds:7.1f} ({mib / seconds:6.1f})")
-            print(f"  newcomer / clone {joining / cloning:.2f}, newcomer / copy "
-                  f"{joining / copying:.2f}", flush=True)  # fmt: skip
+            print(f"  newcomer / clone {joining / cloning:.2f}", flush=True)
             shutil.rmtree(mirror)
-            shutil.rmtree(copied)
 
 
 def main() -> None:

@@ -8,7 +8,7 @@ runs:
       run: |
         apt-get install --yes --no-install-recommends \
           btrfs-progs bzip2 curl gcc gpg gpg-agent iproute2 jq libc6-dev libdigest-sha-perl make \
-          openssh-client openssl procps rsync unzip
+          openssh-client openssl procps unzip
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
     - uses: actions/setup-go@v7.0.0
       with:

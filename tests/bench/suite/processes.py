@@ -19,8 +19,9 @@ _PATIENCE_S = 90
 class Process:
     """A server's process with all its descendants, living or ended."""
 
-    def __init__(self, pid):
+    def __init__(self, pid, nodes=1):
         self.pid = pid
+        self._calm_share = nodes * _CALM_SHARE
         self.idle_share = 0.0  # of a core
 
     def cpu_s(self):
@@ -43,7 +44,7 @@ class Process:
 
         def is_calm():
             (share,) = shares_of_a_core([self], _CALM_S)
-            return share < _CALM_SHARE and not any(map(works_in_background, family(self.pid)))
+            return share < self._calm_share and not any(map(works_in_background, family(self.pid)))
 
         eventually(is_calm, timeout_s=_PATIENCE_S, what="an idle server")
 

@@ -25,7 +25,6 @@ _DEBIAN_PACKAGES = {
     "gh": "gh",
     "go": "golang",
     "openssl": "openssl",
-    "rsync": "rsync",
     "ssh": "openssh-client",
     "sshd": "openssh-server",
 }
@@ -61,7 +60,6 @@ def versions():
         "Gitea": version_of(gitea.program(), "--version"),
         "etcd": version_of(_ETCD, "--version"),
         "gh": version_of("gh", "--version"),
-        "rsync": version_of("rsync", "--version"),
     }
 
 

@@ -14,6 +14,7 @@ from bench.suite.parts import (
     lfs,
     pages,
     reads,
+    replication,
     start,
     transfers,
     writes,
@@ -28,7 +29,7 @@ class Part(NamedTuple):
 
 
 # In the order in which they run. `arrival` needs an empty node, `copies` leaves a cluster of two,
-# and `cluster` and `growth` run before the site's node takes a share of the cores.
+# and the three after it run before the site's node takes a share of the cores.
 PARTS = {
     part.name: part
     for part in (
@@ -41,6 +42,7 @@ PARTS = {
         Part("export", copies.run_export, is_for_each_history=True),
         Part("copies", copies.run, is_for_each_history=True),
         Part("cluster", cluster.run, needs_history_on_node=False),
+        Part("replication", replication.run, needs_history_on_node=False),
         Part("growth", growth.run, needs_history_on_node=False),
         Part("commands", commands.run),
         Part("events", events.run),

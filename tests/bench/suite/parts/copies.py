@@ -6,6 +6,7 @@ from support.waiting import eventually
 
 from bench.raw_fetch import WrongAnswer
 from bench.suite.costs import commands_cpu_s, usage
+from bench.suite.floor import FLOOR, floor_ms
 from bench.suite.programs import QUOREPO
 
 
@@ -22,17 +23,16 @@ def run_export(site, recorder):
 
 
 def run(site, recorder):
-    with usage() as rsync:
-        site.workspace.run(
-            "rsync", "-a", "--fsync", f"{site.git.folder}/", site.workspace.cleared("copy")
-        )
+    files = list(site.node.layout.data_dir.glob("groups/*/repositories/*/objects/pack/pack-*"))
+    local_ms = floor_ms(site, files)
+    remote_ms = floor_ms(site, files, local_copies=0, remote_copies=1)
 
     with recorder.attempt("backup and restores"):
         archive = site.workspace.cleared("archive")
-        recorder.add("first backup", _back_up(site.node, archive), "rsync", rsync.ms)
+        recorder.add("first backup", _back_up(site.node, archive), FLOOR, local_ms)
         _add_beside_clone(site, recorder, "restore of one repository", _restore_one(site, archive))
-        recorder.add("restore of a node", _restore_node(site, archive), "rsync", rsync.ms)
-    recorder.add("a node joins, both nodes", _join(site), "rsync", rsync.ms)
+        recorder.add("restore of a node", _restore_node(site, archive), FLOOR, local_ms)
+    recorder.add("a node joins, both nodes", _join(site), FLOOR, remote_ms)
 
 
 def _add_beside_clone(site, recorder, name, ours):

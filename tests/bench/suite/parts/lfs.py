@@ -2,9 +2,6 @@
 
 import hashlib
 import os
-import time
-
-from support.demo import Demo
 
 from bench.raw_fetch import WrongAnswer
 from bench.suite.costs import MIB, Side
@@ -12,24 +9,14 @@ from bench.suite.peers import running_gitea
 
 _POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{}\nsize {}\n"
 _JOBS = "upload", "download"
-_STORAGE_GROUP = 1
 
 
 def run(site, recorder):
     small = _Files(site.git, "500 small files", count=500, size=20_000)
-    _one_node(site, recorder, small, _large_files(site))
-    # New files, because Gitea skips the upload of those that it has in any repository.
-    _three_nodes(site, recorder, _large_files(site))
-
-
-def _large_files(site):
-    return _Files(site.git, "2 files of 128 MiB", count=2, size=128 * MIB)
-
-
-def _one_node(site, recorder, *file_sets):
+    large = _Files(site.git, "2 files of 128 MiB", count=2, size=128 * MIB)
     node = site.node
     with running_gitea(site.workspace, site.tls) as (gitea, process):
-        for files in file_sets:
+        for files in (small, large):
             gitea.api("POST", "user/repos", name=files.repository, private=True)
             theirs = files.there_and_back(gitea.url(files.repository), process.busy_s)
 
@@ -41,22 +28,6 @@ def _one_node(site, recorder, *file_sets):
                 for job in _JOBS:
                     name = f"LFS over {protocol}: {job} {files.name}"
                     recorder.add(name, ours[job], "Gitea, HTTPS", theirs[job])
-
-
-def _three_nodes(site, recorder, files):
-    """Measures elapsed times over HTTP. Each node stores, hashes and syncs its own copy."""
-    with running_gitea(site.workspace) as (gitea, _):
-        gitea.api("POST", "user/repos", name="timed", private=True)
-        theirs = files.there_and_back(gitea.url("timed"), time.monotonic)
-
-    with Demo(site.workspace.folder / "three-lfs") as demo:
-        demo.wait_until_whole()
-        demo.cli("repo", "create", "timed")
-        url = demo.url(demo.leader(_STORAGE_GROUP), "timed.git")
-        ours = files.there_and_back(url, time.monotonic)
-
-    for job in _JOBS:
-        recorder.add(f"three nodes: {job} {files.name}, time", ours[job], "Gitea", theirs[job])
 
 
 class _Files:
