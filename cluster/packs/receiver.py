@@ -239,10 +239,11 @@ class PackReceiver:
         sender: str,
     ) -> peer_pb2.PackHeader:
         """Writes the start of a pack that the sender has not checked yet, and returns the header
-        that follows once it has. These bytes get no disk space that other files were promised."""
+        that follows once it has."""
 
         def check_space(size: int) -> None:
-            self._check_space(size + self._promised_bytes())
+            # The push may yet be refused, so it gets only half of the space that others leave.
+            self._check_space(size + writer.size_bytes + self._promised_bytes())
 
         check_space(0)
         incoming = IncomingPack(writer, self._files.write, self._limits.batch_bytes, 0, check_space)

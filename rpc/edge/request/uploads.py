@@ -228,10 +228,10 @@ class Upload:
         incoming: Incoming,
         bytes_max: int,
         held_bytes_max: int = 0,
-        on_growth: Callable[[], None] = lambda: None,
+        on_growth: Callable[[bytearray], None] = lambda batch: None,
     ) -> None:
         """Writes the rest of `incoming` to the file, off the event loop. Up to `held_bytes_max`
-        bytes are held here instead, and no file is made. `on_growth` is called after each MiB.
+        bytes are held here instead, and no file is made. `on_growth` gets each written MiB.
 
         Raises:
             LimitExceeded: more than `bytes_max` bytes arrived.
@@ -247,7 +247,7 @@ class Upload:
                 )
             if len(batch) >= _BATCH_BYTES:
                 await self._write(batch)
-                on_growth()
+                on_growth(batch)
                 batch = bytearray()
         if not self.size_bytes and 0 < len(batch) <= held_bytes_max:
             await self._disk.await_space(len(batch))

@@ -27,11 +27,13 @@ from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.processes.sampler import FOLDER_VARIABLE
 from quorepo.storage.verify.ingest_job import Ingest, Ingested
-from quorepo.storage.verify.uploaded_pack import TAIL_BYTES
+from quorepo.storage.verify.uploaded_pack import PACK_HEADER, TAIL_BYTES
 from quorepo.storage.workers.memory import waiting_jobs
 from quorepo.storage.workers.worker_pool import WorkerPool, timed_out
 
-_LARGE_BYTES = 4 * 1024 * 1024  # a smaller pack gains less time than a new worker costs
+# A pack below both gains less time than a new worker costs.
+_LARGE_BYTES = 4 * 1024 * 1024
+_LARGE_OBJECTS = 2000
 _NEWS_S_MAX = 5.0  # a slow upload or a long check must show the core that it continues
 _MEMORY_POLL_S = 1.0
 
@@ -68,11 +70,15 @@ class Overlap[T]:
             self._checking.cancel()
             await asyncio.wait([self._copying, self._checking])
 
-    def grew(self) -> None:
-        """Notes that more of the pack is in the upload's file."""
+    def grew(self, batch: bytearray) -> None:
+        """Notes that `batch` is now the end of the upload's file."""
         if self._checking is not None:
             self._has_news.set()
-        elif self._upload.size_bytes >= _LARGE_BYTES:
+            return
+
+        size_bytes = self._upload.size_bytes
+        objects = PACK_HEADER.unpack_from(batch)[2] if size_bytes == len(batch) else 0
+        if size_bytes >= _LARGE_BYTES or objects >= _LARGE_OBJECTS:
             self._has_news: asyncio.Event = asyncio.Event()
             self._arrival: Arrival = asyncio.get_running_loop().create_future()
             self._copying: asyncio.Task[None] = self._tasks.spawn(self._copy(), "copy a pack")

@@ -133,3 +133,11 @@ def test_the_workers_time_limit_counts_from_the_last_byte(server, path, monkeypa
     )
     with stalled(server, path, random_push(6)[0]) as sending:
         assert "limits.worker_timeout_s" in sending.finish().report()[0]
+
+
+def test_a_pack_of_many_objects_is_checked_from_its_first_mib(server, path):
+    body, accepted = random_push(2000, 1024)
+    with pushing(server.url(path), body) as sending:
+        sending.send(3 * MIB // 2)
+        eventually(lambda: checks(server), what="the check begins")
+        assert accepted in sending.finish().report()

@@ -644,3 +644,19 @@ async def test_a_fetch_gives_way_to_a_stream_that_gets_its_name_late(lab):
     assert counted(two, "fetch_in") == 0
     await wait_until(lambda: len(list(two.layout.quarantine.iterdir())) == 2)
     assert_holds(two, LARGE)
+
+
+async def test_a_pack_without_a_name_gets_half_of_the_free_space(lab, monkeypatch):
+    one, two, named = await lab.node("n1"), await lab.node("n2"), asyncio.Event()
+    LARGE.put(one.layout)
+
+    def check_space(size):
+        if size + sum(file.stat().st_size for file in two.layout.quarantine.iterdir()) > 6_000_000:
+            raise StorageFull("no space")
+
+    monkeypatch.setattr(two.receiver, "_check_space", check_space)
+    named.set()
+    with pytest.raises(StorageFull):
+        await stream_unnamed(one, two, LARGE.pack[: 4 * 2**20], named)
+    await assert_lacks(two, LARGE)
+    await one.sender.stage(two.peer, LARGE.header)
