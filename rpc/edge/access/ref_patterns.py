@@ -47,6 +47,11 @@ def refs_of_rule(pattern: str, default_branch: bytes | None) -> re.Pattern[bytes
 
 def checked_rule_pattern(pattern: str) -> str:
     """Validates a rule's pattern, and returns it unchanged. Raises as `checked_pattern`."""
+    if pattern.startswith(":") and pattern != DEFAULT_BRANCH:
+        raise InvalidArgument(
+            f"{pattern[:80]!r} is not a valid ref pattern",
+            next_step=f"write {DEFAULT_BRANCH} for each repository's default branch",
+        )
     return pattern if pattern == DEFAULT_BRANCH else checked_pattern(pattern)
 
 

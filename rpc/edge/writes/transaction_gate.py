@@ -126,6 +126,24 @@ class Verdict:
     terms: ApplicableChecks | None = None
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _DefaultBranch:
+    """The branch that rules take for a repository's default one."""
+
+    name: bytes
+    is_open: bool  # the transaction's new branches decide it
+
+    def narrow(self, rules: tuple[RefRule, ...]) -> tuple[RefRule, ...]:
+        """Returns the rules with `:default` limited to this branch.
+
+        While it is open, such a rule covers all branches for those who are not its pushers. They
+        could otherwise choose a name that nobody uses, which leaves the real branch unprotected.
+        """
+        if self.is_open and any(rule.follows_default and not rule.may_push for rule in rules):
+            return rules
+        return with_default_branch(rules, self.name)
+
+
 class Gate:
     """Checks permissions, rules, LFS, callbacks and quotas just before a transaction is proposed.
 
@@ -208,12 +226,12 @@ class Gate:
         return ctx is None or verdict.terms == await self._terms(ctx, proposal)
 
     async def _terms(
-        self, ctx: RequestContext, proposal: Proposal, head: bytes = b""
+        self, ctx: RequestContext, proposal: Proposal, default: _DefaultBranch | None = None
     ) -> ApplicableChecks:
         """Returns the rules, callbacks and quotas that apply to a proposal.
 
-        Raises unless the caller has the right, now and on the repository's present path. `head` is
-        the default branch, if that was just read.
+        Raises unless the caller has the right, now and on the repository's present path. `default`
+        is the default branch, if that was just read.
         """
         # An import copies a history as it is, also if its source has lost files.
         is_import = bool(proposal.final_path)
@@ -237,8 +255,8 @@ class Gate:
             claims_restore=proposal.verified.target.claims_restore,
             overrides_rules=proposal.verified.target.overrides_rules,
         )
-        if head:
-            rules = with_default_branch(rules, head)
+        if default is not None:
+            rules = default.narrow(rules)
         elif any(rule.follows_default for rule in rules):
             return await self._terms(ctx, proposal, await self._default_branch(proposal))
         if proposal.verified.is_unreviewed:
@@ -255,17 +273,19 @@ class Gate:
             ctx.relies_on_advertisement = False
             return await self._terms(ctx, proposal)
 
+        head = b"" if default is None else default.name
         return ApplicableChecks(resource, rules, callbacks, uses_lfs, quotas, head)
 
-    async def _default_branch(self, proposal: Proposal) -> bytes:
+    async def _default_branch(self, proposal: Proposal) -> _DefaultBranch:
         """Returns the repository's default branch, or the one that the proposal gives it."""
         reservation, states = proposal.reservation, self._reads.states
 
-        def read() -> bytes:
+        def read() -> _DefaultBranch:
             row = states.reader(reservation.group).repository(reservation.repository_id)
             if row is None and proposal.head:
-                return proposal.head
-            return judged_head(row, (c.name for c in proposal.changes if may_create(c)))
+                return _DefaultBranch(proposal.head, is_open=False)
+            name = judged_head(row, (c.name for c in proposal.changes if may_create(c)))
+            return _DefaultBranch(name, is_open=row is None or bool(row.head_open))
 
         return await states.in_thread(read)
 

@@ -103,23 +103,29 @@ def test_deleting_the_branch_brings_no_unchecked_commits(admin, writer, team, ap
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_no_branch_takes_the_place_of_a_refused_first_one(api, admin, team, app, push, exists):
-    admin.rules.set(team, DEFAULT, pushers="boss")
+def test_only_a_pusher_chooses_the_first_branch(api, admin, user, team, app, work, push, exists):
+    admin.rules.set(team, DEFAULT, pushers=user.user)
     url = api.under_test.url(new := f"{team}new")
     if exists:
         admin.repositories.create(new)
 
     assert set(push("other", url=url)) == {"other"}
-    assert set(push("main", "other", url=url)) == {"main"}
-    assert admin.repositories.get(new).head == b"refs/heads/main"
+    assert set(push("main", "other", url=url)) == {"main", "other"}
+    assert set(push("main:refs/heads/a", "main:refs/heads/b", "v1", url=url)) == {"a", "b"}
+
+    work.git("push", api.under_test.url(new, user.token), "main:master")
+    assert set(push("+v1:master", "other", url=url)) == {"master"}
 
 
-def test_a_first_push_in_parts_has_one_default_branch(api, admin, team, app, push):
-    admin.rules.set(team, DEFAULT, pushers="boss")
-    others = [f"main:refs/heads/b{number}" for number in range(45)]
-    assert set(push(*others, "main:refs/heads/master", url=api.under_test.url(f"{team}new"))) == {
-        "master"
-    }
+@pytest.mark.parametrize("others", [1, 45], ids=["at once", "in parts"])
+def test_no_branch_takes_the_place_of_a_refused_first_one(api, admin, team, work, push, others):
+    admin.rules.set(team, DEFAULT, max_file_bytes=1000)
+    work.commit("large", LARGE)
+    refspecs = [f"main:refs/heads/b{number}" for number in range(others)]
+    url = api.under_test.url(new := f"{team}new")
+
+    assert set(push(*refspecs, "main:refs/heads/master", url=url)) == {"master"}
+    assert admin.repositories.get(new).head == b"refs/heads/master"
 
 
 @pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
@@ -206,3 +212,8 @@ def test_older_members_never_get_such_a_rule_or_its_checks(api, admin, app, push
     admin.rules.set(app, DEFAULT, no_force=True)
     assert not push("main:new")
     assert [command.level for command in commands[since:]] == [18, 18]
+
+
+def test_a_misspelled_pattern_is_refused_with_the_right_one(admin, team):
+    with pytest.raises(errors.InvalidArgument, match="write :default"):
+        admin.rules.set(team, ":defualt", no_force=True)
