@@ -34,7 +34,8 @@ from quorepo.storage.workers.worker_pool import WorkerPool, timed_out
 # A pack below both gains less time than a new worker costs.
 _LARGE_BYTES = 4 * 1024 * 1024
 _LARGE_OBJECTS = 2000
-_NEWS_S_MAX = 5.0  # a slow upload or a long check must show the core that it continues
+# A report shows the core that the push continues, and lets it stop copies that share a slow link.
+_NEWS_S_MAX = 0.1
 _MEMORY_POLL_S = 1.0
 
 # It is done once the pack has arrived, and is still wanted.
