@@ -5,7 +5,6 @@ Another diff puts the edges of conflicts elsewhere, in every seventh conflicting
 
 from __future__ import annotations
 
-import itertools
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -16,7 +15,7 @@ Span = tuple[int, int, int, int]  # start and end in the old lines, start and en
 _REPEATS_MAX = 64  # git anchors no comparison at a line that occurs more often
 # The worst case is quadratic, so libgit2 compares the rest beyond these. Code takes 4 steps a line.
 _STEPS_PER_LINE, _STEPS_MAX = 100, 3_000_000
-_NOWHERE: list[int] = []
+_COMPARED_LINES = 32  # at once, by the interpreter's native comparison of lists
 _REMEMBERED_LINES_MIN = 8  # a shorter run is found again as fast, and there may be millions
 
 
@@ -54,9 +53,7 @@ class _Marks:
 
     def __init__(self, old: IndexedLines, new: Lines) -> None:
         self._lines = old.lines, new
-        # For each new line, its places in the old lines, and whether it has any.
-        self._places = list(map(old.places.get, new, itertools.repeat(_NOWHERE)))
-        self._is_in_old = bytes(map(bool, self._places))
+        self._places = old.places
         self.changed = tuple(bytearray(b"\1" * len(lines) + b"\0") for lines in self._lines)
         self._steps_left = min(_STEPS_PER_LINE * (len(old.lines) + len(new)), _STEPS_MAX)
         self._run_ends: dict[tuple[int, int], int] = {}  # by the first old line and the shift
@@ -90,11 +87,12 @@ class _Marks:
         longest, fewest = 1, _REPEATS_MAX + 1  # the length and the count to beat
         has_common = False
         next_b = b_start
-        while (b := self._is_in_old.find(1, next_b, b_end)) >= 0:
+        while (b := next_b) < b_end:
             next_b = b + 1
 
             # The anchors are the line's places within the span.
-            places = self._places[b]
+            if (places := self._places.get(new[b])) is None:
+                continue
             low, high = 0, len(places)
             if places[0] < a_start or places[-1] >= a_end:
                 low, high = bisect_left(places, a_start), bisect_left(places, a_end)
@@ -140,6 +138,10 @@ class _Marks:
         if not (end := self._run_ends.get((start, shift))):
             old, new = self._lines
             end = start
+            while (stop := end + _COMPARED_LINES) <= highest:
+                if old[end:stop] != new[end + shift : stop + shift]:
+                    break
+                end = stop
             while end < highest and old[end] == new[end + shift]:
                 end += 1
             if end - start >= _REMEMBERED_LINES_MIN:
@@ -150,8 +152,9 @@ class _Marks:
     def _rarest(self, b_start: int, b_end: int, a_start: int, a_end: int) -> int:
         """Returns how often the rarest of some new lines occurs in a range of the old lines, which
         has each of them."""
-        fewest = a_end
-        for places in self._places[b_start:b_end]:
+        new, fewest = self._lines[1], a_end
+        for b in range(b_start, b_end):
+            places = self._places[new[b]]
             count = bisect_left(places, a_end) - bisect_left(places, a_start)
             if count == 1:
                 return 1
