@@ -27,7 +27,7 @@ def named_entry_pattern(hash_bytes: int) -> re.Pattern[bytes]:
     """Returns a regular expression that matches one tree entry, with the groups (mode, name, raw
     id). `findall` parses a whole tree at C speed.
     """
-    return re.compile(rb"([0-7]+) ([^\0]+)\0(.{%d})" % hash_bytes, re.DOTALL)
+    return re.compile(rb"([0-7]++) ([^\0]++)\0(.{%d}+)" % hash_bytes, re.DOTALL)
 
 
 def version_kind(mode: bytes) -> int:

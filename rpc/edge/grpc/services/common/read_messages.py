@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
-from google.protobuf.message import Message
 
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.calls.call_deadlines import time_left_s
@@ -172,11 +171,12 @@ def count_that_fit(rows: Sequence[Any], encoded_bytes: int | None = None) -> int
     return len(rows)
 
 
-def truncate_to_fit(response: Message, rows: RepeatedCompositeFieldContainer[Any]) -> int:
+def truncate_to_fit(rows: RepeatedCompositeFieldContainer[Any], path_bytes: int) -> int:
     """Removes items from the end of a response's repeated field `rows` until the response is within
-    the size limit, and returns how many are left.
+    the size limit, and returns how many are left. `path_bytes` is the length of all their paths.
     """
-    del rows[count_that_fit(rows, response.ByteSize() + _ROW_MARGIN_BYTES * len(rows)) :]
+    # A row may repeat its path as a name. Its ids, numbers and field tags take less than 256.
+    del rows[count_that_fit(rows, 2 * path_bytes + 256 * len(rows)) :]
     return len(rows)
 
 

@@ -223,7 +223,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             )
             for blob in found.items:
                 _fill_blob_info(made.blobs.add(), blob)
-            count = truncate_to_fit(made, made.blobs)
+            count = truncate_to_fit(made.blobs, sum(len(blob.entry.path) for blob in found.items))
             if found.more or count < len(found.items):
                 following = {**start, "after": found.items[count - 1].entry.path.hex()}
                 made.next_page_token = encoded_page(key, following, view)

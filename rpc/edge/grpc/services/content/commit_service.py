@@ -187,7 +187,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 tree_oid=start["tree"], revision=revision_message(view)
             )
             add_tree_entries(made.entries, found.items)
-            count = truncate_to_fit(made, made.entries)
+            count = truncate_to_fit(made.entries, sum(len(entry.path) for entry in found.items))
             if found.more or count < len(found.items):
                 following = {**start, "after": found.items[count - 1].path.hex()}
                 made.next_page_token = encoded_page(key, following, view)

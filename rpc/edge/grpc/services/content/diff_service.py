@@ -193,7 +193,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             )
             for change in found.items[:size]:
                 fill_change(made.changes.add(), change)
-            count = truncate_to_fit(made, made.changes)
+            count = truncate_to_fit(made.changes, sum(map(queries.path_bytes, found.items[:size])))
 
             if len(found.items) > size:
                 changes.keep(history, found)
