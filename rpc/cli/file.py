@@ -44,12 +44,12 @@ def command() -> None:
 @click.option("--revision", default="HEAD", show_default=True, help="A branch, tag or commit.")
 @click.option(
     "--lfs/--no-lfs",
-    default=True,
-    show_default=True,
-    help="Write a Git LFS file, and fail if it is missing; --no-lfs writes its pointer.",
+    default=None,
+    help="Write the Git LFS file of a pointer, and fail if it is missing; --no-lfs writes the "
+    "pointer.  [default: --lfs if .gitattributes says filter=lfs]",
 )
 @common_options
-def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings) -> None:
+def get(repository: str, path: str, revision: str, lfs: bool | None, settings: Settings) -> None:
     """Writes a file to standard output; as JSON or YAML its content is in base64.
 
     \b
@@ -58,16 +58,20 @@ def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings
       quorepo file get team/app src/main.py --revision v1 | less
     """
     from quorepo.errors import NotFound
+    from quorepo.rpc.cli.common.work_tree import checked_out
     from quorepo.rpc.client.content_codecs import blob_oid
 
     with api_client(settings) as client:
         try:
+            if lfs is None:
+                entry, lfs = checked_out(client, repository, path, revision)
+            else:
+                entry = client.commits.entry(repository, path, revision)
             if settings.output == "table":  # the file may not fit into memory
-                oid = blob_oid(client.commits.entry(repository, path, revision))
-                for chunk in client.blobs.read(repository, oid, lfs=lfs):
+                for chunk in client.blobs.read(repository, blob_oid(entry), lfs=lfs):
                     _write(chunk)
                 return
-            blob = client.blobs.file(repository, path, revision, lfs=lfs)
+            blob = client.blobs.get(repository, blob_oid(entry), lfs=lfs)
         except NotFound as error:
             failure = failure_of(error, settings)
             if error.metadata.get("missing") == "lfs_file":

@@ -105,6 +105,36 @@ def check_pointers(
         )
 
 
+def has_pointer(history: History, tree: bytes, path: bytes) -> bool:
+    """Returns whether `tree` has a file at `path` that git-lfs takes for a pointer."""
+    oid = _file_at(history, tree, path)
+    return oid is not None and _is_pointer(history, oid)
+
+
+def pointers_moved_out(
+    history: History, tree: bytes, old_paths: Mapping[bytes, bytes], *old_trees: bytes | None
+) -> list[str]:
+    """Returns a warning if pointers of `tree` have left `filter=lfs`.
+
+    `old_paths` has, by the paths in `tree`, those that the files had in one of `old_trees`.
+    """
+    attributes = functools.cache(lambda root: Attributes(history, root, needed={b"filter"}))
+
+    def is_lfs(root: bytes, path: bytes) -> bool:
+        return attributes(root).of(path).get(b"filter") == b"lfs"
+
+    def has_left(path: bytes, old: bytes) -> bool:
+        if not any(is_lfs(root, old) for root in old_trees if root) or is_lfs(tree, path):
+            return False
+        oid = _file_at(history, tree, path)
+        return oid is not None and lfs_pointer(history, oid, history.size(oid)) is not None
+
+    left = [path for path, old in old_paths.items() if path != old and has_left(path, old)]
+    if not left:
+        return []
+    return [f"clones will get the pointer's text for {named(left)}: no filter=lfs applies there"]
+
+
 def uses_own_lfs(objects: NewObjects, tree: bytes) -> bool:
     """Returns whether clones of `tree` get their LFS files from this cluster.
 

@@ -24,6 +24,7 @@ from quorepo.storage.operations.clones import (
     check_checkout,
     check_pointers,
     dirty_files,
+    pointers_moved_out,
     uses_own_lfs,
 )
 from quorepo.storage.operations.edited_tree import Entry, encode_tree
@@ -166,14 +167,16 @@ def edit(
         new = rewritten(objects, new, converted)[0]
         changed.update(converted)
 
+    old_path = _old_paths(actions)
     warnings = dirty_files(objects.history, new, changed)
     if warnings and not converts:
         merged = [objects.tree_of(commit) for commit in other_parents]
         check_pointers(
-            objects, new, files, tree, merged, _old_paths(actions),
+            objects, new, files, tree, merged, old_path,
             next_step="set apply_attributes, which stores the content in LFS",
             needs_field="apply_attributes",
         )  # fmt: skip
+    warnings += pointers_moved_out(objects.history, new, {p: old_path(p) for p in changed}, tree)
     return new, warnings, {given[oid]: pointer for oid, pointer in pointers.items()}
 
 

@@ -28,6 +28,7 @@ from quorepo.storage.operations.clones import (
     check_checkout,
     check_pointers,
     dirty_files,
+    has_pointer,
 )
 from quorepo.storage.operations.conflicts import Conflict, Resolved, Texts, first_warnings
 from quorepo.storage.operations.content_merges import ContentMerger
@@ -187,7 +188,13 @@ class _Merger:
         if not isinstance(made, bytes):
             raise _Conflicted(commit, made)
         if resolved:
-            paths = [one.path for one in resolved.resolutions]
+            # If no side has a pointer, taking one brings no new bytes, and warns as a move does.
+            paths = [
+                one.path
+                for one in resolved.resolutions
+                if one.choice == "content"
+                or any(has_pointer(self._history, side, one.path) for side in (ours, theirs))
+            ]
             check_pointers(
                 self.objects, made, paths, None, [ours, theirs],
                 next_step=f"take a side that has a pointer, or delete it; then {WRITE_LFS_FILE}",

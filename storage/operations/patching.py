@@ -24,6 +24,7 @@ from quorepo.storage.operations.clones import (
     check_checkout,
     check_pointers,
     dirty_files,
+    pointers_moved_out,
 )
 from quorepo.storage.operations.conflicts import first_warnings
 from quorepo.storage.operations.edited_tree import Entry
@@ -100,6 +101,8 @@ class ApplyPatch(Struct, tag=True):
                 next_step=f"leave it out of the patch, and {WRITE_LFS_FILE}",
             )  # fmt: skip
         warnings += dirty
+        old_paths = {path: patcher.old_path(path) for path in patcher.changed}
+        warnings += pointers_moved_out(objects.history, patcher.tree, old_paths, old_tree)
         warnings += unportable_paths(objects.history, old_tree, patcher.tree)
         if warnings:
             answer["warnings"] = warnings

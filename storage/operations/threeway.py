@@ -17,6 +17,7 @@ from quorepo.storage.history.diff.changed_paths import Change, Side
 from quorepo.storage.history.files.attributes import Attributes
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.carried_edits import CarriedEdit, FileRule, prohibited, refusal
+from quorepo.storage.operations.clones import pointers_moved_out
 from quorepo.storage.operations.conflicts import (
     TEXT_BYTES_MAX,
     Conflict,
@@ -106,6 +107,8 @@ class ThreeWay:
             tree = merge.completed(resolved, {edit.new for edit in self._carried})
             chosen = {resolution.path for resolution in resolved.resolutions}
             self._carried = {e: rule for e, rule in self._carried.items() if e.new not in chosen}
+            places = {p: one.other_path for p, one in merge.conflicts.items() if one.other_path}
+            self.warnings += pointers_moved_out(self._objects.history, tree, places, ours, theirs)
             return tree
 
         self.warnings += [

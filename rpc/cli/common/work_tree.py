@@ -1,4 +1,4 @@
-"""Gives text the encoding that it would have in a work tree, for a commit with `apply_attributes`.
+"""Applies `.gitattributes` to the reads and writes of the command and MCP, as in a work tree.
 
 Git stores a file with a `working-tree-encoding` in UTF-8, and `file get` and MCP read it so. The
 node would garble that text when it comes back, because it decodes each content as `git add` does.
@@ -13,10 +13,36 @@ from typing import TYPE_CHECKING
 
 from quorepo.errors import InvalidArgument, NotFound
 from quorepo.rpc.client.codecs import to_bytes
+from quorepo.rpc.client.content_codecs import blob_oid
+from quorepo.storage.git.objects.tree_modes import LINK
+from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import FileAction
+    from quorepo.types import FileAction, TreeEntry
+
+
+def checked_out(
+    client: Client, repository: str, path: str, revision: str
+) -> tuple[TreeEntry, bool]:
+    """Returns a file's entry, and whether a checkout replaces its blob with an LFS file.
+
+    A pointer outside `filter=lfs` stays text. Raises NotFound, or InvalidArgument for a folder.
+    """
+    entry = client.commits.entry(repository, path, revision)
+    wanted = [blob_oid(entry)]
+    (small,) = client.blobs.batch(repository, wanted, revision, blob_bytes_max=POINTER_BYTES[-1])
+    if entry.mode == LINK or not parse_pointer(small.data or b""):
+        return entry, False
+
+    from quorepo.storage.history.files.attributes import Attributes  # takes long to load
+
+    names = list(_attribute_files(entry.path))
+    again, *blobs = client.blobs.batch(repository, [entry.path, *names], revision)
+    if again.oid != entry.oid:  # the branch has moved, so these attributes may not be the file's
+        return checked_out(client, repository, path, revision)
+    files = {name: blob.data or b"" for name, blob in zip(names, blobs, strict=True)}
+    return entry, Attributes.of_files(files).of(entry.path).get(b"filter") == b"lfs"
 
 
 def in_work_tree_encoding(

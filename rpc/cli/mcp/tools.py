@@ -14,10 +14,9 @@ from pydantic import Field, NonNegativeInt
 
 from quorepo import Client
 from quorepo.errors import ApiError, MergeConflict, NotFound
-from quorepo.rpc.cli.common.work_tree import in_work_tree_encoding
+from quorepo.rpc.cli.common.work_tree import checked_out, in_work_tree_encoding
 from quorepo.rpc.cli.mcp.edits import Changes, Choices, new_contents
 from quorepo.rpc.cli.mcp.reports import ToolOutput, changed_files, committed, conflict_lines, merged
-from quorepo.rpc.client.content_codecs import blob_oid
 from quorepo.rpc.client.literals import MergeMode
 from quorepo.rpc.client.synchronous.listing import Listing
 from quorepo.types import (
@@ -94,8 +93,8 @@ class Reads:
         Lines count from 1. offset counts bytes from the start of the file.
         Name a commit to get all pages of one version.
         """
-        entry = self.client.commits.entry(repository, path, revision)
-        chunks = self.client.blobs.read(repository, blob_oid(entry), lfs=True)
+        entry, lfs = checked_out(self.client, repository, path, revision)
+        chunks = self.client.blobs.read(repository, entry.oid, lfs=lfs)
         if start_line or end_line:
             first = start_line or 1
             answer = _line_page(chunks, first, end_line or first + _PAGE_ROWS - 1, offset)
@@ -263,8 +262,9 @@ class Writes:
 
             def read(path: str) -> bytes:
                 at = base or (name if client.refs.exists(repository, name) else start or "HEAD")
-                read_oids[path] = blob_oid(client.commits.entry(repository, path, at))
-                return client.blobs.get(repository, read_oids[path], lfs=True).data
+                entry, lfs = checked_out(client, repository, path, at)
+                read_oids[path] = entry.oid
+                return client.blobs.get(repository, entry.oid, lfs=lfs).data
 
             actions = _actions(new_contents(files, read), read_oids)
             return send(in_work_tree_encoding(client, repository, name, start, actions))

@@ -40,7 +40,12 @@ from quorepo.rpc.edge.request.phases import Phase
 from quorepo.rpc.edge.request.read_slots import ReadSlots
 from quorepo.rpc.edge.request.request_context import count_sent
 from quorepo.rpc.edge.web.compared_heads import ComparedHeads, compared
-from quorepo.rpc.edge.web.locations import LocationResolver, TreeLocation, picture_type_of
+from quorepo.rpc.edge.web.locations import (
+    LocationResolver,
+    TreeLocation,
+    picture_type_of,
+    pointer_of,
+)
 from quorepo.rpc.edge.web.merge_previews import DiffSides, MergePreviews
 from quorepo.rpc.edge.web.page import RepositoryPage, Route, is_browser
 from quorepo.rpc.edge.web.result_cache import ResultCache
@@ -65,7 +70,8 @@ _KEPT_BYTES = 1024 * 1024
 class Downloads:
     """Serves the downloads at `raw/`, `archive/`, `.patch` and `.diff` URLs.
 
-    With `?lfs=false`, it sends LFS pointers instead of the files that they point to.
+    With `?lfs=false`, it sends LFS pointers instead of the files that they point to. With
+    `?lfs=true`, `raw/` also follows a pointer outside `filter=lfs`.
     """
 
     blob_chunks: BlobChunks
@@ -112,6 +118,9 @@ class Downloads:
     async def _send_file(self, page: RepositoryPage, location: TreeLocation) -> web.StreamResponse:
         """Sends a blob or its LFS file, and honours conditional and range requests."""
         pointer = location.pointer if _wants_lfs(page) else None
+        if page.param("lfs") == "true":
+            read = functools.partial(pointer_of, oid=location.entry.oid)
+            pointer = await self.history.read(page.view, read, small=True)
         tag = (pointer.oid if pointer else location.entry.oid).hex()
         if _is_known(page, tag):
             return web.Response(status=304, headers={"ETag": f'"{tag}"'})

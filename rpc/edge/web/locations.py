@@ -14,6 +14,7 @@ from quorepo.rpc.edge.web.page import RepositoryPage
 from quorepo.rpc.edge.web.submodules import Submodule, submodules
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.objects.tree_modes import FOLDER
+from quorepo.storage.history.files.attributes import Attributes
 from quorepo.storage.history.history_source import History
 from quorepo.storage.lfs_pointer import POINTER_BYTES, Pointer, parse_pointer
 from quorepo.storage.packs.packfile import BLOB, TREE
@@ -46,7 +47,7 @@ class TreeLocation:
     root: bytes
     entry: Entry
     size: int = 0  # of a file; of its content if it is in LFS
-    pointer: Pointer | None = None
+    pointer: Pointer | None = None  # only under `filter=lfs`, as in a checkout
     target: bytes = b""  # of a symbolic link
 
     def url(self, route: str, path: bytes | None = None, **query: str) -> str:
@@ -92,8 +93,10 @@ class TreeLocation:
         pointer, target = None, b""
         if entry.mode == LINK_MODE:
             target = link_target(history, entry.oid)
-        elif size and (pointer := pointer_of(history, entry.oid)):
-            size = pointer.size
+        elif size and (found := pointer_of(history, entry.oid)):
+            attributes = Attributes(history, self.root, needed={b"filter"})
+            if attributes.of(entry.path).get(b"filter") == b"lfs":
+                pointer, size = found, found.size
         return dataclasses.replace(self, entry=entry, size=size, pointer=pointer, target=target)
 
     def as_pointer(self, history: History) -> TreeLocation:

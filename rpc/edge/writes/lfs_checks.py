@@ -63,7 +63,7 @@ _ABSENT = (
 )
 _ABSENT_IN_CALL = (
     "LFS files are missing here: {}; upload them first; if they follow later or are lost, repeat "
-    f"with --{ALLOW_MISSING} (allow_missing_lfs in the API), once any upgrade is finished"
+    f"with --{ALLOW_MISSING} (allow_missing_lfs in the API)"
 )
 _NOT_IN_BUNDLE = (
     "a bundle holds no LFS files, but this one points to some: {}; repeat with "

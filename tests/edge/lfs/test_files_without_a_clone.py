@@ -410,3 +410,51 @@ def test_a_resolution_cannot_take_the_side_from_before_lfs(
         resolve(raw)
     resolve(in_lfs)
     assert modified() == []
+
+
+@pytest.mark.parametrize("name", ["plain/a.bin", "pointer.md"])
+async def test_a_pointer_outside_lfs_is_read_and_edited_as_text(
+    api, tree, agent, run, commit, client, path, name
+):
+    commit(write(name, pointer(ART)))
+    get, lfs = ("file", "get", path, name), Lfs(api.under_test.address, path)
+
+    def raw(query):
+        return lfs.ask("GET", f"/{path}.git/raw/main/{name}{query}", headers=lfs.headers).body
+
+    assert run(*get).stdout_bytes == raw("") == pointer(ART)
+    assert json.loads(run(*get, "-o", "json").stdout)["size"] == len(pointer(ART))
+    assert run(*get, "--lfs").stdout_bytes == raw("?lfs=true") == ART
+
+    assert (await agent("read_file", path=name))["text"] == pointer(ART).decode()
+    edit = {"path": name, "old_text": "size", "new_text": "bytes"}
+    await agent("commit", branch="main", message="m", files=[edit])
+    assert client.blobs.file(path, name).data == pointer(ART).replace(b"size", b"bytes")
+
+
+@pytest.mark.parametrize("mover", ["main", "side"])
+@pytest.mark.parametrize(
+    ("in_lfs", "warning"), [("new", "it is no pointer"), ("old", "the pointer's text")]
+)
+def test_a_file_follows_its_folder_into_or_out_of_lfs_with_the_warning_of_a_move(
+    tree, client, commit, path, mover, in_lfs, warning
+):
+    commit(write(".gitattributes", f"{in_lfs}/*.dat filter=lfs\n".encode()), write("old/a", b"a"))
+    move, tips = FileAction("move", "new", previous_path="old"), {}
+    for branch in ("side", "main"):
+        action = move if branch == mover else write("old/n.dat", b"n")
+        tips[branch] = commit(action, branch=branch, apply_attributes=True).commit_oid
+    adder, side = ("side", "theirs") if mover == "main" else ("main", "ours")
+
+    moved = commit(move, branch="moved", start=adder)
+    resolved = Resolved(tips["main"], tips["side"], [Resolution("new/n.dat", side)])
+    merged = client.operations.merge(path, "main", "side", resolved=resolved, author=ADA)
+    assert merged.warnings == moved.warnings
+    assert [warning in one and "'new/n.dat'" in one for one in moved.warnings] == [True]
+
+
+def test_a_patch_that_moves_a_pointer_out_of_lfs_warns(tree, client, path):
+    tree.git("mv", "art.bin", "art.md")
+    patch = tree.git("diff", "--cached", "--find-renames").stdout
+    made = client.operations.apply_patch(path, "main", patch, message="m", author=ADA)
+    assert "the pointer's text for 'art.md'" in made.warnings[0]

@@ -27,6 +27,7 @@ FILES = {
     "README.md": "# Title\n\ntext\n",
     "a.txt": "".join(f"row {number}\n" for number in range(1, 10)),
     "late.txt": "é" * 3000 + " Größe 1234 after\r\n",
+    ".gitattributes": "logo.png filter=lfs\nnotes.txt filter=lfs\n",
     "logo.png": pointer(PICTURE),
     "notes.txt": pointer(NOTES),
     "docs/[id].md": "",
