@@ -31,7 +31,7 @@ def rules(metrics):
 
 def queries(metrics):
     hooks = queue_hooks(metrics, "queries")
-    return query_workers.QueryWorkers(mock.Mock(), 2, 100, None, None, hooks).one, 2
+    return query_workers.QueryWorkers(mock.MagicMock(), 2, 100, None, None, hooks).one, 2
 
 
 def lfs(metrics):
@@ -45,8 +45,7 @@ def downloads(metrics):
 
 
 @pytest.mark.parametrize("queue", [callbacks, rules, queries, lfs, downloads])
-def test_the_newest_request_is_next_once_a_client_left_after_a_long_wait(queue, monkeypatch):
-    monkeypatch.setattr(query_workers, "WorkerPool", lambda *_, **__: mock.AsyncMock())
+def test_the_newest_request_is_next_once_a_client_left_after_a_long_wait(queue):
     take, count = queue(metrics := EdgeMetrics())
     holders = [Job(0, work_s=work_s, timeout_s=math.inf) for work_s in [17, *[99] * (count - 1)]]
     late = Job(10, attempts=1, work_s=5)  # it gets the first free slot, and leaves a second later

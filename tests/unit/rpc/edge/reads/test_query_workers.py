@@ -1,16 +1,16 @@
 """Crawlers get few workers, and `quorepo top` sees the CPU of every worker."""
 
 import asyncio
-import contextlib
 from unittest import mock
 
 from quorepo.rpc.edge.reads import query_workers
 from quorepo.rpc.edge.request.rights import ANYONE
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 
 def queries(count):
-    return query_workers.QueryWorkers(mock.Mock(), count, 64, StorageLimits(), lambda: None)
+    return query_workers.QueryWorkers(mock.MagicMock(), count, 64, StorageLimits(), lambda: None)
 
 
 async def test_outsiders_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(monkeypatch):
@@ -35,22 +35,23 @@ async def test_outsiders_get_a_quarter_of_the_workers_and_a_user_gets_the_rest(m
 
 async def test_the_cpu_of_a_question_with_a_process_of_its_own_is_counted(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
-    pool = mock.create_autospec(query_workers.WorkerPool)
-    monkeypatch.setattr(query_workers, "WorkerPool", pool)
-    workers = queries(2)
-    async with contextlib.AsyncExitStack() as stack:
-        for _ in range(2):
-            await stack.enter_async_context(workers.one())
+    monkeypatch.setattr(WorkerPool, "start", mock.AsyncMock())
+    account = mock.Mock()
+    shared = WorkerPool(2, StorageLimits(), 10, account=account)
+    workers = query_workers.QueryWorkers(shared, 2, 10, None, None)
+
+    async with workers.one(), workers.one() as own:
+        monkeypatch.setattr(own, "charge_running_jobs", mock.Mock())
         workers.charge_running_jobs()
     workers.charge_running_jobs()
-    assert pool.call_args.kwargs["account"] is query_workers.cpu_account
-    pool.return_value.charge_running_jobs.assert_called_once()
+
+    assert own is not shared
+    assert own._account is account
+    own.charge_running_jobs.assert_called_once()
 
 
 async def test_slow_questions_about_one_repository_hold_up_no_other_and_no_other_user(monkeypatch):
     monkeypatch.setattr(query_workers, "_PATIENCE_S", 0)
-    pool = mock.create_autospec(query_workers.WorkerPool)
-    monkeypatch.setattr(query_workers, "WorkerPool", pool)
     workers, working, end = queries(2), [], asyncio.Event()
 
     async def ask(user, repository):
