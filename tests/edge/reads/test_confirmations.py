@@ -162,6 +162,7 @@ def test_access_can_be_changed_while_a_node_copies_a_pack(api, server, endpoint,
     with quorepo.Client(endpoint, token=TOKEN, timeout_s=20) as client:
         for scope in (path, f"{path}/"):
             client.access.grant(user, "write", scope)
+            client.access.grant(user, "none", scope)
             client.access.revoke(user, scope)
             assert client.rules.set(scope, "refs/heads/main", no_force=True).may_match_more
             assert client.access.mint_token(scope).token

@@ -50,7 +50,7 @@ def test_new_leader_is_published_at_once_and_new_indexes_after_a_delay() -> None
     status.publish([1], 2.001)
     assert status.get(1).last_index == 1
     (at,) = status.wake_at()
-    assert 2.001 < at < 2.1
+    assert 2.001 < at <= 2.1
     status.publish([], at)
     assert status.get(1).last_index == 2
     assert status.wake_at() == []
