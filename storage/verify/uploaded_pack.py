@@ -6,7 +6,6 @@ then the file only grows, and its reader neither changes it nor reaches the end 
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import io
 import mmap
@@ -100,9 +99,13 @@ class UploadedPack:
             self.contents.close()
 
     def _is_growing(self) -> bool:
+        if isinstance(self._file, io.BytesIO):
+            return False
+
+        import fcntl  # Windows lacks it, and the command verifies packs in memory there
+
         try:
-            if not isinstance(self._file, io.BytesIO):
-                fcntl.flock(self._file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.flock(self._file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
         return False
