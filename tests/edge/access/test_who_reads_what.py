@@ -109,7 +109,10 @@ def site(tmp_path_factory):
         users |= {
             name: add_user(api, "read") for name in ("later reader", "reader of an open past")
         }
-        users |= {"user of @anyone": add_user(api), "writer of a fork": add_user(api, "write")}
+        users |= {
+            "user of @anyone": add_user(api),
+            "writer of a fork": add_user(api, "write", "forks/"),
+        }
         tokens |= {name: user.token for name, user in users.items()}
         tokens["later job"] = mint(api, "team/")
         tip = work.git("rev-parse", "below-a-deleted-tip").stdout.strip()

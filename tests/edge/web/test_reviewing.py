@@ -133,8 +133,15 @@ def test_a_reader_of_one_side_learns_nothing_of_the_other(site, ending):
 def test_a_comparison_gives_only_what_a_fetch_from_the_fork_would(site):
     writer, user = site.reader_of("team/app", FORK, role="write")
     assert writer.get(COMPARISON).status == 200
-    for name in (site.tips["dropped"], site.tips["hidden"], "private/x"):
-        assert writer.get(COMPARISON.replace(":fix", f":{name}")).status == 404
+    assert writer.get(COMPARISON.replace(":fix", ":private/x")).status == 404
+
+    # Visible branches had both commits, but only before this reader's time.
+    reader, _ = site.reader_of("team/app", FORK)
+    assert reader.get(COMPARISON).status == 200
+    for name in ("dropped", "hidden"):
+        by_id = COMPARISON.replace(":fix", f":{site.tips[name]}")
+        assert writer.get(by_id).status == 200
+        assert reader.get(by_id).status == 404
 
     revoke(site.api, user, FORK)
     assert writer.get(COMPARISON).status == 404
