@@ -123,6 +123,7 @@ class Commands:
         self._handed: collections.deque[tuple[int, int]] = collections.deque()  # index, bytes
         self._handed_bytes = 0
         self.hand_over_at = math.inf  # when collected entries are handed over
+        self._due_index = 0  # the entries up to here are not collected any longer
 
     # ---- taking commands
 
@@ -329,6 +330,7 @@ class Commands:
         # A majority may commit an entry before this disk has it. Applying it then could leave the
         # state ahead of the log after a crash.
         end = min(engine.commit_index, engine.log.durable_index)
+        self._due_index = end
         bytes_left = _HANDED_OVER_BYTES_PER_TURN_MAX
         while engine.handed_over < end and bytes_left > 0:
             free_entries = engine.config.apply_backlog_max - len(self._handed)
@@ -361,8 +363,9 @@ class Commands:
         """Whether committed entries may wait to be applied together with later entries."""
         engine = self._engine
         awaited = self._waiting or self._forwarded or self._reads.has_reads()
-        batch_max = min(_UNAWAITED_ENTRIES_MAX, engine.config.apply_backlog_max)
-        if awaited or engine.commit_index - engine.handed_over > batch_max:
+        if awaited or engine.commit_index - engine.handed_over > _UNAWAITED_ENTRIES_MAX:
+            return False
+        if engine.handed_over < self._due_index:  # a full backlog has delayed them already
             return False
         if self.hand_over_at == math.inf:
             self.hand_over_at = engine.now + _UNAWAITED_S
