@@ -238,14 +238,13 @@ def _today(now: datetime, zone: str) -> date:
 def _parse_words(words: list[str], today: Callable[[], date]) -> datetime:
     """Parses a date that is not ISO 8601 and has no zone. Raises ValueError or AmbiguousTime."""
     first, *rest = words
-    if first in _DAYS_BACK:
-        words = [str(today() - timedelta(days=_DAYS_BACK[first])), *(rest or ["0:00"])]
-    elif ":" in first:
-        words = [str(today()), *words]
-    elif first in _WEEKDAYS:
-        words = rest
+    if first in _DAYS_BACK or ":" in first:
+        # The clock is parsed first, so that a malformed text is not asked for a date.
+        clock = words if ":" in first else rest or ["0:00"]
+        time_of_day = _parse_format(" ".join([str(date.min), *clock])).time()
+        return datetime.combine(today() - timedelta(days=_DAYS_BACK.get(first, 0)), time_of_day)
 
-    written = _parse_format(" ".join(words))
+    written = _parse_format(" ".join(rest if first in _WEEKDAYS else words))
     if first in _WEEKDAYS and first != _WEEKDAYS[written.weekday()]:
         raise AmbiguousTime(
             f"names a different weekday than {written.date()}, which is a {written:%A}"

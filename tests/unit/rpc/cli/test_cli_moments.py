@@ -102,9 +102,10 @@ def test_a_date_is_read_as_other_programs_print_it(text, local_zone):
         *("2030-01-15Z14", "20300115914"),
     ],
 )
-def test_anything_else_is_refused(text):
-    with pytest.raises(ValueError, match="is not a valid time"):
-        parse_moment(text)
+def test_malformed_time_is_refused_at_every_hour(text):
+    for hour in range(24):
+        with pytest.raises(ValueError, match="is not a valid time"):
+            parse_moment(text, NOW.replace(hour=hour))
 
 
 @pytest.mark.parametrize(
