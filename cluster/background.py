@@ -1,7 +1,5 @@
 """Runs the core's background tasks, and makes the failure of any of them fatal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Finds the id of the client's request in a Raft command, for the log lines of all nodes."""
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError
 
 from quorepo.internal.v1 import log_pb2

@@ -1,7 +1,5 @@
 """The base class and the path types for the sections of a node's configuration file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -12,8 +12,6 @@ Calls are never cancelled on the wire, because every request carries its own dea
 connection ends its calls with UNAVAILABLE, and their outcome is unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -5,8 +5,6 @@ process do not collide. The parts feed it; it asks nothing of them. Labels are b
 names of the configuration, and fixed words. Names end in their unit.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The settings that the core process needs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from pathlib import Path

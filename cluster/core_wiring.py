@@ -9,8 +9,6 @@ other.
 the reverse order of their entries in the exit stack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

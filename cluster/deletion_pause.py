@@ -7,8 +7,6 @@ A node cannot tell a wrong clock from a long downtime, so both start the pause. 
 monotonic time while the node runs, and a restart continues it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

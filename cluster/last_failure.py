@@ -8,8 +8,6 @@ A record of a failing entry ends once that entry is applied. Any other ends once
 a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 It imports nothing, so that the command line can use it.
 """
 
-from __future__ import annotations
-
 import enum
 
 

@@ -4,8 +4,6 @@ A value is the `kind` of `-o json` and the label of `quorepo_health_problems`, s
 The metric's series and docs/health.md come from this list.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from typing import Self

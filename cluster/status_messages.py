@@ -1,7 +1,5 @@
 """Builds the protobuf status of a node's Raft groups, and merges it with those of its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT, GroupStatus

@@ -4,8 +4,6 @@ Small LFS files travel together in one call. A large file or pack is read while 
 writes it, and is streamed to the peers. Afterwards it is copied to the replicas that lack it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -6,8 +6,6 @@ the node starts without its groups: it votes, acknowledges and serves nothing, a
 stays until the data directory is emptied or recovered.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import time

@@ -7,8 +7,6 @@ The packages `quorepo.cluster`, `quorepo.storage` and `quorepo.rpc` are the top-
 project, linked in here; `quorepo.v1` holds the generated stubs of the public API.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

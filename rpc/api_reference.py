@@ -4,8 +4,6 @@ Owns the form of `docs/api-reference.md`; a test compares. `python -m quorepo.rp
 prints it, in a checkout: it needs `protos/` and grpcio-tools.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

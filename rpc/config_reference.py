@@ -4,8 +4,6 @@ Owns the form of `docs/configuration.md`; a test compares. `python -m quorepo.rp
 prints it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin

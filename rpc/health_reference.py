@@ -1,7 +1,5 @@
 """Writes docs/health.md from the kinds of health problems; `make generate` runs it."""
 
-from __future__ import annotations
-
 import sys
 
 from quorepo.cluster.problem_kinds import Kind, Subject

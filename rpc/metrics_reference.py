@@ -1,7 +1,5 @@
 """Writes docs/metrics.md from the declarations of the metrics; `make generate` runs it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -9,8 +9,6 @@ promise ends with the window.
 Needs only the standard library: the client uses it as well.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import uuid

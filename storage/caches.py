@@ -3,8 +3,6 @@
 No cache is thread-safe, and a read changes it too: it moves the entry to the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from operator import itemgetter
 from typing import Any

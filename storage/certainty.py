@@ -7,8 +7,6 @@ nothing else of the project.
 It also owns the words for that conclusion. Nodes of every release send them in an error's text.
 """
 
-from __future__ import annotations
-
 NOTHING_CHANGED = "nothing was changed"
 
 

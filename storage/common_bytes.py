@@ -3,8 +3,6 @@
 It compares blocks and bisects, so that the interpreter's native comparison does the work.
 """
 
-from __future__ import annotations
-
 _PIECE_BYTES = 16 * 1024
 _XOR_BYTES_MAX = 256  # so few bytes are compared faster as two numbers
 

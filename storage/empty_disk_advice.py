@@ -4,8 +4,6 @@ A disk may hold pushes that no other disk has, and the node that gives the advic
 the export always comes first. tests/unit/packaging/test_emptying_advice.py refuses other wordings.
 """
 
-from __future__ import annotations
-
 EXPORT_THEN_EMPTY = "run quorepo node export --config FILE DIR, then empty its data directory"
 
 

@@ -28,8 +28,6 @@ may conclude. Messages are lowercase, factual and quote values; `next_step` is a
 action.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import ClassVar, Literal, Self
 

@@ -18,8 +18,6 @@ or in the process by `enable` / `enabled`. Actions:
 `@N` acts from the Nth time on (the first is 1).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -4,8 +4,6 @@ It accepts what the program git-lfs accepts, which is more than its specificatio
 that git-lfs takes for a pointer makes a checkout ask for the file.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

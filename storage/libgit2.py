@@ -5,8 +5,6 @@ SSL_CERT_FILE is empty or in DER. We never connect with libgit2, so it is told o
 certificates instead. The environment, and all other callers of `ssl`, keep the host's CAs.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -5,8 +5,6 @@ nothing of how the limits are enforced. Must not import pydantic, which would do
 worker: the configuration checks the bounds (`LimitsSection`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -5,8 +5,6 @@ Owns how a moment may be spelled, and its one normal form. No component of a pat
 an address of the past is never a path, and `normalize_path` refuses it for all that cannot read it.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 Owns the rules; a path is a name in the directory, never a path on disk. Knows nothing of owners.
 """
 
-from __future__ import annotations
-
 import functools
 import shlex
 import unicodedata

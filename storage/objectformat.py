@@ -6,8 +6,6 @@ protocol edges. Knows nothing of files or of the network.
 SHA-1 is hashlib's here, without collision detection. New objects go through packs/object_ids.py.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from typing import TYPE_CHECKING, Protocol

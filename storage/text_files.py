@@ -4,8 +4,6 @@ A file is UTF-8 unless its byte order mark says otherwise, as after PowerShell's
 guessed.
 """
 
-from __future__ import annotations
-
 import codecs
 
 # UTF-32 comes first, because its little-endian mark begins with that of UTF-16.

@@ -7,8 +7,6 @@ read or write that has to wait then raises the old error, on any connection, eve
 TLS in an event loop works on memory and makes no system call, and gRPC has its own TLS library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections.abc import Callable

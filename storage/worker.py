@@ -12,8 +12,6 @@ A hostile pack can cause an error or kill this process; the pool turns both into
 one job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -9,8 +9,6 @@ pipes on unread. storage/workers/forked_process.py is its client, and describes 
 A worker dies with this process, and is killed when its client disconnects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

@@ -1,7 +1,5 @@
 """The section [backup] of a node's configuration."""
 
-from __future__ import annotations
-
 from pydantic import Field, field_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl

@@ -2,8 +2,6 @@
 taken over from it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

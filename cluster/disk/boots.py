@@ -5,8 +5,6 @@ they heard of (`peer/known_disks.py`): a disk that was restored from a copy, or 
 another history, or an older history. Owns the file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 from pathlib import Path

@@ -12,8 +12,6 @@ never against `compact_before`, which erases secrets and frees disk space. That 
 snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

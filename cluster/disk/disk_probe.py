@@ -4,8 +4,6 @@ A write that hangs blocks the Raft thread, which then can't say so. So this modu
 a block of its own every few seconds, on a thread that may block.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import logging

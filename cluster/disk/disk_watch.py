@@ -5,8 +5,6 @@ Work is refused where it begins: the engine (proposals, entries), the pack excha
 edge's uploads; all of them ask the same `DiskReserve`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

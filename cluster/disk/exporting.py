@@ -9,8 +9,6 @@ Repositories that shared a pack or an LFS file share its exported file. Evicted 
 tier straight into the export.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

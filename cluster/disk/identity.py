@@ -6,8 +6,6 @@ under the id that it voted under before: an emptied directory is another replica
 can tell.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

@@ -4,8 +4,6 @@ Owns the order: remove leftovers, open the states, restore packs that came in en
 packs, finish an interrupted switch to a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 It names paths, refs and users, but no secret, and it never runs the state machine.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 

@@ -6,8 +6,6 @@ disk cannot know which of its last entries were committed. A group's copy ends b
 cannot be applied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import itertools

@@ -5,8 +5,6 @@ counted on the disk, a part in each interval, because no state knows which the s
 thread reads the sizes periodically, so that a scrape of the metrics costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

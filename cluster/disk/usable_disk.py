@@ -4,8 +4,6 @@ A start records itself, removes leftovers, and indexes the states. The release t
 disk instead should find it as it was. Damage is left to the start, which may repair it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

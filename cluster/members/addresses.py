@@ -6,8 +6,6 @@ configuration. Owns the change of an address, on the node that moved and on the 
 and the search for a node that is already there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence

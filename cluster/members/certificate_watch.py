@@ -4,8 +4,6 @@ Open connections outlive an expired certificate, so without this a cluster would
 a node restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

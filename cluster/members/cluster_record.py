@@ -5,8 +5,6 @@ the disks keeps them from founding a second cluster. The record is written once,
 founding depends on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

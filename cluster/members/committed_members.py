@@ -4,8 +4,6 @@ It reads in threads, so that SQLite never blocks the event loop, and through rea
 state to its next generation when a snapshot is installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any

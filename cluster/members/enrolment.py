@@ -5,8 +5,6 @@ last, and whatever was written before is used again. A node that has no certific
 asks a member (`joining.py`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

@@ -20,8 +20,6 @@ The founder waits for all, because a single member that already belongs to a clu
 this is not a first start, and a silent member might be that member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

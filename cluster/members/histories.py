@@ -9,8 +9,6 @@ entry's time tells those apart. Such logs may both hold acknowledged writes, so 
 and they must never be joined.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ the token's CA. It may die at any step and start again: the token is used by thi
 key, so asking again is the same use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime

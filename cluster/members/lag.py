@@ -1,7 +1,5 @@
 """Decides when a voter lags too much to be relied on for a majority."""
 
-from __future__ import annotations
-
 LAG_MS_MAX = 10_000
 
 

@@ -5,8 +5,6 @@ cluster/backup/site/takeover.py then changes the directory. It writes the file `
 and removes it last, and no node starts while that file exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -4,8 +4,6 @@ others' progress.
 It only measures; other modules assess the figures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

@@ -5,8 +5,6 @@ them leaves a configuration that is valid by itself; the next leader begins here
 order.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import Literal

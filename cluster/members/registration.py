@@ -1,7 +1,5 @@
 """Waits until this node belongs to a cluster, and builds the command that registers it."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -7,8 +7,6 @@ dropped it. A member that is down keeps counting until it is removed.
 The core saves what it has learnt in a file, which the edge and the fronts read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

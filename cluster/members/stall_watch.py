@@ -3,8 +3,6 @@
 It only measures; fitness.py assesses the figures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from quorepo.cluster.raft.host import RaftHost

@@ -5,8 +5,6 @@ All copies begin together. If several are slow, they probably share a link. Then
 and the other replicas pull the file from its receiver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

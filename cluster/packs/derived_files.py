@@ -5,8 +5,6 @@ Owns which files are sent and how their chunks are collected. A transfer never f
 them: a node derives what it lacks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ A start reads no repository's folder. A pack that was there before enters the ta
 first asks for it in that repository. Must do no other disk work then: the Raft thread asks.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 

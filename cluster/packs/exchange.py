@@ -4,8 +4,6 @@ Nodes stage packs ahead of a transaction, and fetch missing ones. An LFS file tr
 without an index.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

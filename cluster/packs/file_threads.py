@@ -1,7 +1,5 @@
 """Runs the core's file operations in a thread pool, so that no fsync blocks its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

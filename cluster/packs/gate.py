@@ -6,8 +6,6 @@ that the entry's refs point to, whichever nodes the pack was sent to (cluster/DE
 node's own check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Writes one pack or LFS file to disk while it arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import (

@@ -11,8 +11,6 @@ Owns that record, that start, and the other way round: taking the packs out of a
 large for one entry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -5,8 +5,6 @@ request, the backup or a follower that is still before the merge may read them. 
 when to sweep, and up to which log entry. cluster/disk/DESIGN.md has the details.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -6,8 +6,6 @@ Blocking code for the threads of `FileThreads`. Knows nothing of the network. Na
 folders come from `storage.layout`; the temporary names `stage-<uuid>-*.tmp` are owned here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

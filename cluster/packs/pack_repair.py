@@ -7,8 +7,6 @@ move folders of repositories that are deleted: apply does. An LFS file counts as
 a tier has is never missing: its next use loads it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Limits the bandwidth of transfers, and the CPU share of background scans."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ A pack is held once both files are durable in quarantine under their digest. One
 arrivals, because they share the disk's space, and a fetch gives way to a staged copy of its pack.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

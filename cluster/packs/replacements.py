@@ -14,8 +14,6 @@ replacements have passed. Must not parse packs, and never blocks the Raft thread
 looks into a table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ free space. None of these commands brings a pack or an LFS file, or moves a ref.
 the disk, because below half of the reserve the leader refuses them too.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.schema.policy_kinds import RULE, SIGN_OUT
 from quorepo.internal.v1 import access_pb2, log_pb2
 

@@ -11,8 +11,6 @@ An evicted pack is left out, and is not loaded.
 Reads and hashes on threads; must not hold up the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -6,8 +6,6 @@ answers only when it has checked the digests and synced the files, so a copy tha
 done is durable. This module only reads the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

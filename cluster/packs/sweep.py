@@ -30,8 +30,6 @@ the files of an earlier state. The sweep checks for a base after its search, bec
 later copies a state that no longer needs the files found. cluster/DELETION.md lists all such holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

@@ -1,7 +1,5 @@
 """Measures the progress of a transfer between two nodes, and aborts it when it stalls."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

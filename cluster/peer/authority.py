@@ -7,8 +7,6 @@ joining node asks for, and certificates for listeners of clients.
 A certificate for clients names no node, so it opens no peer port (`certificates.node_of_names`).
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import dataclasses

@@ -5,8 +5,6 @@ node that the certificate names. The name is the DNS subject alternative name `<
 exactly one per certificate; addresses and ports play no part. Owns PEM and X.509.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

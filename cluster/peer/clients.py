@@ -3,8 +3,6 @@
 Owns the gRPC options of the peer API on both sides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

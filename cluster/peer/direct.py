@@ -6,8 +6,6 @@ frames (frames.py), and any other caller sends them by the stream. Owns the sock
 verified both ends and the token is accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -2,8 +2,6 @@
 measured.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 

@@ -7,8 +7,6 @@ frames in the stream, and what is not written yet.
     frame    bytes that follow u32, RaftFrame
 """
 
-from __future__ import annotations
-
 import select
 import ssl
 import struct

@@ -4,8 +4,6 @@ Ensures that nothing is delivered after the end: the Raft engine takes a lost co
 loss of all that was on its way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

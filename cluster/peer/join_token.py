@@ -5,8 +5,6 @@ certificate of the CA; a token holds a certificate that names no node, so TLS le
 and every call but Join refuses it.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import dataclasses

@@ -3,8 +3,6 @@
 A round trip does not show them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 _BYTES_PER_S_MIN = 1_000_000

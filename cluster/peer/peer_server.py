@@ -6,8 +6,6 @@ codes; what the calls do lives in the transport, in packs, and in the handler th
 TLS refuses a caller without a valid certificate of the cluster's CA, before a method is reached.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -3,8 +3,6 @@
 An outdated address does no harm, because TLS proves which node answers. Must not open connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import ipaddress

@@ -5,8 +5,6 @@ Every caller with a certificate of the cluster is heard, whether or not a config
 that was removed: its disk may hold votes and acknowledgements that no longer count. Owns that rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from quorepo.internal.v1 import log_pb2

@@ -5,8 +5,6 @@ Owns what `::` means to a listener: every address of the machine, IPv4 too. Each
 of its own, so that callers are known by their plain addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Detects a link that keeps breaking, and limits what it logs."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter, defaultdict, deque

@@ -7,8 +7,6 @@ This avoids pysyncobj's defects S1 (it deletes all entries after prev, even matc
 D5 (it commits entries that were never compared) and S6 (its replies have no term).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Sequence

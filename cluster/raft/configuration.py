@@ -8,8 +8,6 @@ Defect S3 of pysyncobj: its guard "one change at a time" never fires, and after 
 the configuration from applied entries only. Both gave two leaders in one term.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from quorepo.internal.v1 import log_pb2

@@ -4,8 +4,6 @@ Every request completes by its deadline at the latest. pysyncobj, in contrast, n
 callbacks when a connection is reset.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

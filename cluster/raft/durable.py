@@ -11,8 +11,6 @@ up (`storage/disk/disk_space.py`): what was not written is written then, or all 
 file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

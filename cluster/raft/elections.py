@@ -8,8 +8,6 @@ distinct voters of the active configuration (Raft 5.2, 5.4.1). Pre-vote, stickin
 fast failover only decide when a replica asks for votes.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Literal

@@ -12,8 +12,6 @@ clock. So pysyncobj's own clock and random numbers decide nothing, and a simulat
 them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

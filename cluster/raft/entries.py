@@ -6,8 +6,6 @@ every log, is the single byte that pysyncobj writes. Nothing is pickled (defect 
 pysyncobj's VERSION, and everything unknown are refused.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from typing import NamedTuple

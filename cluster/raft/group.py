@@ -32,8 +32,6 @@ requests (`commands.submit`, `reads.submit_read`), calls `turn`, syncs the journ
 `after_sync`.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Mapping

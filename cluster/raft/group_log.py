@@ -6,8 +6,6 @@ pysyncobj gets this log as its journal, but uses it only for term and vote. The 
 overrides or refuses every method by which its tick would read or change entries.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.raft.entries import FIRST_ENTRY, NO_OP, EntryId, checksum_of, encode_entry
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile

@@ -8,8 +8,6 @@ Nothing in a step blocks but the sync. Any exception ends the process through `o
 failed write, or in a state that the rules exclude, continuing could lose or invent data.
 """
 
-from __future__ import annotations
-
 import collections
 import logging
 import random

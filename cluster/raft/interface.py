@@ -4,8 +4,6 @@ Nothing here imports pysyncobj. The engine (`host.RaftHost`) is used through the
 that the state machine, the peer transport and the simulator stay independent of how Raft is done.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Collection, Mapping, Sequence

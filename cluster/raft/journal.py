@@ -12,8 +12,6 @@ Rules that everything here follows:
   `durable_index`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

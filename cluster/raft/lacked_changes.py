@@ -6,8 +6,6 @@ it will be after those entries, so its readers need not wait for them. Committed
 change, so a list stays true whoever leads later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

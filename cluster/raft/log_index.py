@@ -8,8 +8,6 @@ that are replaced, so reading one of them from another thread is safe; two of th
 of different moments.
 """
 
-from __future__ import annotations
-
 import itertools
 from array import array
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Owns what each field means. Types and fields are named as in
 itself, and a dict literal is cheaper than an instance of a class.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Literal, NotRequired, TypedDict
 

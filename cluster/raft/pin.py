@@ -10,8 +10,6 @@ To move to another release: read its difference to the pinned one against the ta
 cluster/raft/DESIGN.md and every override in engine.py, run the seeds, then update the hashes here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import importlib.util

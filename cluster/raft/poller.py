@@ -3,8 +3,6 @@
 Owns the waiting and the list of connections.
 """
 
-from __future__ import annotations
-
 import os
 import select
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ An acknowledged entry that was not committed may rightly be gone in a later term
 proves nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.raft.engine import Engine, Node

@@ -11,8 +11,6 @@ state, and may conclude the following:
     anything else when the wait ends                 UNKNOWN
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import logging

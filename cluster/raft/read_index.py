@@ -25,8 +25,6 @@ A partial read does not wait for entries that the replica's log lacks. It ends w
 those entries change (`cluster/raft/lacked_changes.py`), and is linearizable for all others.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import heapq

@@ -4,8 +4,6 @@ Owns pysyncobj's sets of nodes, and fills them from the newest configuration in 
 itself uses applied entries and allows concurrent changes (defect S3).
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from google.protobuf.message import DecodeError

@@ -11,8 +11,6 @@ journal begins a segment only after every sync of the one before succeeded, and 
 when one fails.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import secrets

@@ -11,8 +11,6 @@ request gets it immediately, and the others with the next heartbeat: an extra me
 each follower would be half the cost of a small write.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import enum

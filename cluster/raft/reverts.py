@@ -15,8 +15,6 @@ Neither can ever become true of a replica that was not reverted. So a late or re
 proves nothing.
 """
 
-from __future__ import annotations
-
 import logging
 
 from quorepo.cluster.raft.engine import Engine, Node

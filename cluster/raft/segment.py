@@ -44,8 +44,6 @@ and refusing everything that no crash of a process alone can leave (a power cut 
 leave a cluster that does not start).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

@@ -8,8 +8,6 @@ is installed only if it reaches beyond this replica's commit index. pysyncobj in
 unverified tail and acknowledges a snapshot that failed to load (defects S2 and D5).
 """
 
-from __future__ import annotations
-
 import logging
 
 from quorepo.cluster.raft.appending import Appending

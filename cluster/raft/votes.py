@@ -9,8 +9,6 @@ never go back. One file per group:
 Replaced whole by write, fsync, rename, fsync of the folder: a crash leaves the old or the new one.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

@@ -5,8 +5,6 @@ Owns the translation and the check of everything that a peer says. Every message
 dropped, before it touched any state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import assert_never
 

@@ -8,8 +8,6 @@ resort.
 A draft changes nothing. The caller keeps the node stopped. All functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

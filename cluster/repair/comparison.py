@@ -11,8 +11,6 @@ The totals in the regular statuses only raise a suspicion; each action needs fre
 `verdicts.py` makes the decisions.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ tolerate that, because its results are the same on all replicas and in all relea
 No fix changes a healthy state. Where there is a choice, a fix keeps data and denies access.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple

@@ -2,8 +2,6 @@
 repository ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from quorepo.cluster.repair.consistency import Change

@@ -6,8 +6,6 @@ proof: they lie in one folder for all repositories, and anyone can push a pointe
 All functions block.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Assigns a path in `lost-and-found/` to each repository whose path a salvaged state has lost."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Collection, Mapping

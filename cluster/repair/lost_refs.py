@@ -5,8 +5,6 @@ is intact, a ref's newest record has its value. A ref that has not changed for l
 fork has only inherited, has no record and stays lost. All functions block.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 

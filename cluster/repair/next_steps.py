@@ -7,8 +7,6 @@ Each step either ends the trouble, or leads to another step. The steps that give
 last, and only when all voters answer, because an absent one may have the healthy state.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection
 from typing import NamedTuple

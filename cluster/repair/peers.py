@@ -1,7 +1,5 @@
 """Queries the other members for the checksums, damage and repair progress of their states."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -6,8 +6,6 @@ groups/<group>/
   damaged-state/    the state that the last repair replaced
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

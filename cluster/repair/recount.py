@@ -8,8 +8,6 @@ A damaged replica that finds no healthy peer leads the recount, in three steps:
     verdict  REBUILD if all voters have equal rows, SUSPEND if a majority has, else KEEP
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import logging

@@ -9,8 +9,6 @@ Without a healthy peer nothing is replaced. The fault may then be in the sums, w
 finds out. `switch.py` installs the staged snapshot at the next start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

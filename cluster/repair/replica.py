@@ -1,7 +1,5 @@
 """Tracks whether one group's state is intact, damaged or being repaired on a running node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

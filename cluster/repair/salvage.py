@@ -4,8 +4,6 @@ No index is read, and the sums only guide and verify the copy, so damage to eith
 All functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterable, Iterator

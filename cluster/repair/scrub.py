@@ -2,8 +2,6 @@
 damage is suspected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 Every step can be repeated after a crash. All functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -7,8 +7,6 @@ No state is replaced from a worse one. Only a majority of independent witnesses 
 that passes its own checks, and only a confirmed state that nobody disputes is a source.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping, Sequence

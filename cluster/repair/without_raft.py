@@ -4,8 +4,6 @@ Such a replica cannot trust its membership, so it neither votes nor campaigns. I
 and packs of its other group, because the only other node may need those for its own repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ either side too. The snapshot is pulled more slowly than the network would allow
 clients nor Raft notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

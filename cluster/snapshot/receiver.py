@@ -12,8 +12,6 @@ A group switches in this order, so that no other work interferes:
     engine    finish_install    the log restarts after the snapshot; the leader is notified
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

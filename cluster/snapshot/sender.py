@@ -6,8 +6,6 @@ it (`pinned_index`), so a replica that installs it finds the rest of the log her
 groups/<group>/snapshot.out and does not survive the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

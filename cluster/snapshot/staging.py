@@ -16,8 +16,6 @@ new state and a log that may not reach it; `finish_interrupted` restarts the log
 looks at it. Blocking code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -13,8 +13,6 @@ The page is a file without a name that the supervisor keeps and hands to both, s
 page when either is started again, and no process can remove it.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading

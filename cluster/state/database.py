@@ -14,8 +14,6 @@ Nothing but SQLite may open a live state file, not even to hash it: closing any 
 the file drops the POSIX locks of this process (reproduced: committed rows vanished).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import importlib.resources

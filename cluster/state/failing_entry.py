@@ -7,8 +7,6 @@ lack of memory or disk space, a damaged state, and the need for a newer release 
 the entry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import traceback

@@ -10,8 +10,6 @@ the old file, unlinked or not, until then.
 Knows nothing of what a state means.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import re

@@ -9,8 +9,6 @@ is asked, and says what is wrong.
 Like a reader it checks CURRENT, and for a refused disk before every answer.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable

@@ -5,8 +5,6 @@ Apply keeps it with the result without reading it. The edge reads it to answer a
 restore to find unfinished imports.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

@@ -9,8 +9,6 @@ Lists are pages by key (`after`, `limit`): a write between two pages moves nothi
 be listed. Refs and packs of a deleted repository are not shown, though the database keeps them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

@@ -4,8 +4,6 @@ Every such operation asks `gains`, and then refuses, restricts or reports each g
 compared by subject: if no user, group or `@anyone` gains a role, no member of a group does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The rows of the state as plain values for readers. Object ids and ref names are raw bytes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -19,8 +19,6 @@ other failure ends the process as a FatalError; the store refuses to continue af
 apply.py decides what an entry means, and storage/disk/layout.py how files are moved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

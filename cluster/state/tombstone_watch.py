@@ -1,7 +1,5 @@
 """Tells a periodic job which deleted repositories may have reached the end of their retention."""
 
-from __future__ import annotations
-
 import math
 import time
 from sqlite3 import Connection

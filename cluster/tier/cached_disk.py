@@ -4,8 +4,6 @@ the timed protections (leases) that keep files in use from being evicted.
 For the core's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -2,8 +2,6 @@
 bad copies again.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import random

@@ -9,8 +9,6 @@ E3. No request holds a lease on its unit.
 E4. This node has just downloaded and verified the tier's copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

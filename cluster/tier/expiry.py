@@ -16,8 +16,6 @@ D6. Refuse if another cluster's node answers a *roll call*, which is made throug
 Only an operator's command runs this.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Sequence, Set

@@ -5,8 +5,6 @@ A pack is linked from a repository that has it. Otherwise a file comes from the 
 fails from the archive or a peer. A file that is not stored is the business of the repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

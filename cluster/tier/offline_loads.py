@@ -3,8 +3,6 @@
 It only reads the stores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

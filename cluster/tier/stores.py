@@ -4,8 +4,6 @@ tier's files.
 Every method blocks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -2,8 +2,6 @@
 to S4).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

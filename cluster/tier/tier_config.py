@@ -1,7 +1,5 @@
 """The section [tier] of a node's configuration."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from quorepo.cluster.backup.backup_config import StoreSection

@@ -1,7 +1,5 @@
 """Collects the tier's counters and problems for this node's status."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 and repairs bad copies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

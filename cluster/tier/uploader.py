@@ -2,8 +2,6 @@
 leader.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ See docs/forge.md.
 
 # ruff: noqa: T201 - this program reports on standard output
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

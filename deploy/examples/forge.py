@@ -6,8 +6,6 @@ USERS.json holds {"ann": {"token_sha256": "…", "keys": ["ssh-ed25519 AAAA…"]
 repositories of the forge, and writes below a folder of the same name. git talks to quorepo itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -3,8 +3,6 @@
 It finds the methods in the protobuf descriptors, so a new method needs no change here.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

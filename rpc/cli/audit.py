@@ -1,7 +1,5 @@
 """`quorepo audit`: the changes, refusals and reads of a path."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

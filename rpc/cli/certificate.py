@@ -1,7 +1,5 @@
 """`quorepo certificate`: shows, renews and issues certificates. Works on files alone."""
 
-from __future__ import annotations
-
 import datetime
 import shlex
 from pathlib import Path

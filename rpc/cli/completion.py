@@ -1,7 +1,5 @@
 """`quorepo completion`: prints the completion scripts for bash, zsh and fish."""
 
-from __future__ import annotations
-
 import click
 
 from quorepo.rpc.cli.common.command_groups import CommandGroup

@@ -1,7 +1,5 @@
 """`quorepo config`: shows and checks a node's configuration without starting the node."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import Any

@@ -1,7 +1,5 @@
 """`quorepo context`: manages the user's named connection settings for clusters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

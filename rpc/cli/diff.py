@@ -1,7 +1,5 @@
 """`quorepo diff`: what changed between two revisions, without a clone."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`quorepo file`: one file of a repository, read and written without a clone."""
 
-from __future__ import annotations
-
 import base64
 import sys
 from collections.abc import Sequence

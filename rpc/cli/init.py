@@ -1,7 +1,5 @@
 """`quorepo init`: writes a new node's configuration and secrets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

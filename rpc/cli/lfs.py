@@ -1,7 +1,5 @@
 """`quorepo lfs`: a repository's files and locks of Git LFS."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

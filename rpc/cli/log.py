@@ -1,7 +1,5 @@
 """`quorepo log`: lists a repository's commits without a clone."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

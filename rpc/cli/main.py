@@ -4,8 +4,6 @@ A subcommand's module is imported when it is used, so `quorepo --help` is quick 
 carries nothing that it does not need.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

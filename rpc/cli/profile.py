@@ -1,7 +1,5 @@
 """`quorepo profile`: which code of a node uses the CPU."""
 
-from __future__ import annotations
-
 import collections
 import json
 import os

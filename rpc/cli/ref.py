@@ -1,7 +1,5 @@
 """`quorepo ref`: a repository's branches, tags and other refs, their log, and their restore."""
 
-from __future__ import annotations
-
 import functools
 import shlex
 from collections.abc import Sequence

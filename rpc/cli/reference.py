@@ -3,8 +3,6 @@
 `python -m quorepo.rpc.cli.reference` prints it. A test checks that `docs/cli.md` is up to date.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """`quorepo serve`: one node in the foreground."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """`quorepo top`: the running requests, and the busiest repositories and users."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import threading

@@ -5,8 +5,6 @@ waits for the response there. Fetches speak protocol 2 only, whose requests are 
 is one request.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """`quorepo user`: the cluster's users, their groups, and their tokens and keys."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """`quorepo version`: prints the program's version, feature level and storage formats."""
 
-from __future__ import annotations
-
 import platform
 
 import click

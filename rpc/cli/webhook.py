@@ -1,7 +1,5 @@
 """`quorepo webhook`: servers that are notified of pushes and of changes of repositories."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ Only text that has the form of a public key is sent, so a private key in any for
 machine. Errors never repeat the text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import get_args

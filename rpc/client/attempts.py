@@ -7,8 +7,6 @@ repository", because the repository may have been deleted since, nor a refusal o
 token or grant may have been revoked or expired since.
 """
 
-from __future__ import annotations
-
 import random
 import time
 

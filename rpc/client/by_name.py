@@ -3,8 +3,6 @@
 `codecs.py` converts the types whose shape differs from the API's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import typing

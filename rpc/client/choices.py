@@ -1,7 +1,5 @@
 """Validates arguments with a fixed set of values, such as a consistency, before a call is made."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import get_args
 

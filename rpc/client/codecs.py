@@ -3,8 +3,6 @@
 `content_codecs.py` converts commits, trees, blobs and diffs, which many commands never need.
 """
 
-from __future__ import annotations
-
 import functools
 import uuid
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Converts between the messages for commits, trees, blobs and diffs, and the client's types."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone

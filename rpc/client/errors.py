@@ -4,8 +4,6 @@
 `conclusion` is "rejected" (nothing was), "applied" or "unknown".
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any, Self
 

@@ -4,8 +4,6 @@ gRPC's deadline covers the whole stream, which may last an hour; the client leav
 node much sooner.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

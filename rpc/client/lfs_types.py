@@ -1,7 +1,5 @@
 """The client's result types for Git LFS."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 A newer node may answer with a value that is not listed here; that is no error.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 __all__ = [

@@ -1,7 +1,5 @@
 """Explains which field of a request an older node refused; see `rpc/common/option_levels.py`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The results of `client.observation`. protos/quorepo/v1/observation.proto describes the fields."""
 
-from __future__ import annotations
-
 import dataclasses
 
 __all__ = ["Activity", "ActivityNode", "Cancellation", "RunningRequest", "Usage"]

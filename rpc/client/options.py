@@ -3,8 +3,6 @@
 Never shows the token.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The result types of a CPU profile. protos/quorepo/v1/observation.proto describes the fields."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -3,8 +3,6 @@
 Inside gRPC such an error would look like a network error, and the call would be retried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from google.protobuf.message import Message

@@ -5,8 +5,6 @@ read linearizably from then on: revisions of two repositories that had the same 
 be compared.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -4,8 +4,6 @@ Run `make generate` after a change of `asynchronous/`; a test compares. Needs
 ruff, so it is for developers.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Passes the warnings in a response's headers and trailers to `ClientOptions.on_warning`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

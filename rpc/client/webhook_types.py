@@ -1,7 +1,5 @@
 """The results of `client.webhooks`. protos/quorepo/v1/webhook.proto says more of each field."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import datetime
 

@@ -5,8 +5,6 @@ not UTF-8 is written as U+FFFD, `x` and two hex digits. That form is valid Unico
 `jq` and a shell, which would replace a lone surrogate.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import difflib

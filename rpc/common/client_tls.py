@@ -3,8 +3,6 @@
 They trust the same servers on every version of Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

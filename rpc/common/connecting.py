@@ -5,8 +5,6 @@ overlap, as in RFC 8305 ("Happy Eyeballs"). aiohappyeyeballs does that only in a
 these callers block. aiohttp, gRPC and obstore have their own ways.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import itertools

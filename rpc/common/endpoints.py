@@ -3,8 +3,6 @@
 Clients import it first, so it imports nothing heavy.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import NamedTuple

@@ -4,8 +4,6 @@ HTTP and gRPC carry one request at a time. Over SSH a client waits for the respo
 on the same stream. The SSH server and `quorepo transfer` use this module.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 from typing import NamedTuple

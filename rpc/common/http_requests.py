@@ -4,8 +4,6 @@ It neither follows redirects nor retries. URLs that users give to a node go thro
 `rpc/edge/allowed_connections.py` instead. Import this only where it is used: urllib3 loads slowly.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 The calls block.
 """
 
-from __future__ import annotations
-
 import http
 import json
 import os

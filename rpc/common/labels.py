@@ -1,7 +1,5 @@
 """Formats users' display names. Users often choose their own, so it never replaces the id."""
 
-from __future__ import annotations
-
 import json
 
 _CHARACTERS_MAX = 100

@@ -3,8 +3,6 @@
 Clients import it before anything heavy: standard library only.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 

@@ -1,7 +1,5 @@
 """Describes the public API's gRPC methods, from the options in their protos (`options.proto`)."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import importlib

@@ -5,8 +5,6 @@ request that sets a field with `[(level) = N]` goes to `METHODAtLevelN`, which o
 level serve.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Owns the forms of a file, and must not check the key in it. Errors never repeat 
 be a private key. Their messages continue after a subject: "this is a private key".
 """
 
-from __future__ import annotations
-
 import base64
 import re
 

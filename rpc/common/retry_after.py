@@ -1,7 +1,5 @@
 """Parses another server's Retry-After header (RFC 9110, section 10.2.3)."""
 
-from __future__ import annotations
-
 import email.utils
 import time
 from collections.abc import Mapping

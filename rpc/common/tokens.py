@@ -1,7 +1,5 @@
 """Creates and hashes access tokens, and finds an OpenID Connect provider's device endpoint."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Mapping

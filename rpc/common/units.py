@@ -1,7 +1,5 @@
 """Parses and formats durations and sizes, for the command line and the configuration."""
 
-from __future__ import annotations
-
 import re
 
 DAY_S = 86_400

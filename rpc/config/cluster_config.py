@@ -3,8 +3,6 @@
 See node_config.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import Field, model_validator

@@ -5,8 +5,6 @@
 command line (QUOREPO_TOKEN) are never taken for one. Lists and tables are written as in TOML.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

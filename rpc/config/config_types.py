@@ -1,7 +1,5 @@
 """Validates the values that several configuration sections share: addresses, names and units."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The `[git]` table of the configuration: what git clients get to see, and what they may push."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Must not ask DNS: each process of a node has to find the same name, also during an outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

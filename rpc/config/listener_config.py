@@ -3,8 +3,6 @@
 See node_config.py.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from urllib.parse import quote, urlsplit
 

@@ -4,8 +4,6 @@ The limits of storage and Raft are defined beside their code (`quorepo.storage.l
 `quorepo.cluster.raft.interface`).
 """
 
-from __future__ import annotations
-
 import datetime
 import difflib
 import os

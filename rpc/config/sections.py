@@ -1,7 +1,5 @@
 """Defines the sections of a node's configuration whose keys can be validated one by one."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Callable

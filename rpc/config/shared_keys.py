@@ -4,8 +4,6 @@ Most of them hide, protect or delete data, so a difference makes the result depe
 serves or leads. The backup and the tier compare their URLs themselves.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

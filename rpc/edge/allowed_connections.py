@@ -6,8 +6,6 @@ no effect. Redirects connect in the same way, and a proxy is given the checked a
 the name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import http.client

@@ -5,8 +5,6 @@ backs off after a failure, logs each cause once, and stops the jobs in order. Th
 step is the node itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

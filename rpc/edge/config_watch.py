@@ -7,8 +7,6 @@ Everything else stays as it was at the start, because parts of it are remembered
 half of a change would be in force.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ the process.
 That one uses libuv's thread pool. Two hung lookups there block every other, and the process's exit.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 

@@ -2,8 +2,6 @@
 reports those that have stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """An in-memory index that finds items by any of their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

@@ -1,7 +1,5 @@
 """Binds a listening port, and retries while a killed edge process still holds it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

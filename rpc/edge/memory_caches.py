@@ -2,8 +2,6 @@
 erased.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

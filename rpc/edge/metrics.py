@@ -5,8 +5,6 @@ name ever becomes a label. The core's metrics are its own text, joined to this o
 endpoint.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple

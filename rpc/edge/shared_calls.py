@@ -4,8 +4,6 @@ The call runs in its own task, so a client that leaves does not fail the others.
 when its last waiter has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 

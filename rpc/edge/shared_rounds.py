@@ -6,8 +6,6 @@ was acknowledged until then. So all callers that arrive during a round share the
 load an answer costs a share of a call, and a lone caller pays nothing extra.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

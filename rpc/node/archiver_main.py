@@ -4,8 +4,6 @@ A process of its own keeps a slow store, hashing and encryption away from pushes
 so the supervisor may kill it at any moment.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

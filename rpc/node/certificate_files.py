@@ -1,7 +1,5 @@
 """Reads and issues a node's certificate files for `quorepo certificate`."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from collections.abc import Iterator, Sequence

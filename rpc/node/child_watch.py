@@ -1,7 +1,5 @@
 """Kills a hung child process, which it detects by a heartbeat (storage/processes/heartbeat.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

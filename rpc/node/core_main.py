@@ -4,8 +4,6 @@
 passes plain values to `quorepo.cluster`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ hang while other threads acknowledge. The supervisor does the rest here. It neve
 exceeded limit or a denied permission, which the next start meets again or survives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ edge_stop.py stops them. One event loop serves git over HTTP, the public gRPC AP
 packs are checked and built in worker processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

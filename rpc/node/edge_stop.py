@@ -9,8 +9,6 @@
 The fronts take each step with the edge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Obtains or renews a node's certificate before its processes start, as [cluster] configures."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import os

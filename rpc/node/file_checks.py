@@ -3,8 +3,6 @@
 Writes no file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A front ends when its edge does, because the next edge would not know what it ho
 nothing, so it needs no cleanup.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

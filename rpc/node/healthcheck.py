@@ -4,8 +4,6 @@
 machine. It needs no token.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ It writes `secrets/`. The node itself creates `tls/` and `data/`, which are sepa
 emptied data directory loses no certificate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

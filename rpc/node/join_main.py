@@ -4,8 +4,6 @@
 runs until a member has answered, before the node's other processes start.
 """
 
-from __future__ import annotations
-
 import sys
 
 from quorepo.storage.processes.process import run_child

@@ -3,8 +3,6 @@
 The node never creates the ConfigMap: a missing one may have been a filled one.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 gRPC does not say why it cannot bind, so the supervisor tries each address itself.
 """
 
-from __future__ import annotations
-
 import errno
 
 from quorepo.cluster.peer.sockets import listening_sockets

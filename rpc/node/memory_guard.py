@@ -5,8 +5,6 @@ In a pod, the kernel would kill all processes of the container. The workers' slo
 once, imports, trial restores, and an edge that grows beside a large job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@
 reads the disk, which may hang.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

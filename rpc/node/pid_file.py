@@ -4,8 +4,6 @@ Owns the file's format and its lock: a supervisor holds the lock as long as it l
 configuration runs once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import fcntl

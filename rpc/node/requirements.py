@@ -4,8 +4,6 @@ A node needs Linux, a recent SQLite, enough threads, and a data directory on a l
 which files can be renamed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import platform
 import re

@@ -4,8 +4,6 @@ A folder belongs to the process that holds the lock on its `owner` file. The fil
 only after it is locked, so a sweep that can take the lock knows that the owner is gone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

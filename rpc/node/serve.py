@@ -4,8 +4,6 @@ The order of the start: configuration, recorded disk error, machine, data direct
 runtime folder, supervisor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ A renamed machine, a lost `tls/` and a replaced bootstrap secret would otherwise
 certificate. The node's start, `config validate --files` and the doctor run these checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import sqlite3

@@ -8,8 +8,6 @@ it never asks for the same from its own parent: a node outlives the shell or the
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Reports the node's state to systemd. Source: sd_notify(3)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

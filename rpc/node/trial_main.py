@@ -5,8 +5,6 @@ Its arguments are the configuration file and a scratch folder.
 It exits with 0 when a verdict is recorded. Otherwise its standard output has the cause.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

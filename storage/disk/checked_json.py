@@ -3,8 +3,6 @@
 Releases before 0.12.0 wrote these files without it, so such a file is accepted.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ and deletes its pack files.
 The caller must keep log entries from being applied meanwhile. OSError passes through.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

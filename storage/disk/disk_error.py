@@ -5,8 +5,6 @@ goes away with the disk, and no export or archive holds it. rpc/node/disk_watch.
 errors are recorded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import shlex

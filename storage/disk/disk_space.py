@@ -14,8 +14,6 @@ that filled the disk may take the freed space too.
 Thread-safe. Measuring the disk takes some microseconds, and the result is cached briefly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ A fork's folder has no file of its own: HEAD, config, packs, derived files and p
 to the source's files. OSError passes through.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

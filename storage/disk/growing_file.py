@@ -1,7 +1,5 @@
 """Writes a temporary file that arrives in pieces, and makes the disk keep up with it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -5,8 +5,6 @@ Apply takes no lock, so it may move a repository during a listing. Listings of r
 and in no order, because a folder may hold hundreds of thousands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator

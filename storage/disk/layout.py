@@ -24,8 +24,6 @@ So a pack or a repository with an unreadable inode counts as absent wherever tha
 missing pack is fetched again, and the next start retires what was left in place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -6,8 +6,6 @@ A file gets that name only when it is complete, has that hash and is durable. Bl
 passes through.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

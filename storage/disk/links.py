@@ -4,8 +4,6 @@ A file at the limit is copied once, into a folder of copies. Later names link to
 process and after a restart, until the copy reaches the limit too. OSError passes through.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -6,8 +6,6 @@ that. So a file that is about to be hashed is read once before. For the other re
 process reports the file, and its successors read that file without a mapping.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import logging

@@ -5,8 +5,6 @@ Only files of repositories move between folders (layout.py). So the journal, the
 log and a group's folder as a whole may each be on a mount of their own.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable, Iterator

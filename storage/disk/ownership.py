@@ -4,8 +4,6 @@ files among them.
 A node's files are private, so the service cannot open one that root has created or replaced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

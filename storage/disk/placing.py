@@ -5,8 +5,6 @@ folder would take most of the time. Paths are strings, because a Path costs more
 OSError passes through.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -5,8 +5,6 @@ a folder that it cannot list. A bad inode would then hide a journal or a safety 
 is absent only if the file system says so.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import stat

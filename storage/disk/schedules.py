@@ -4,8 +4,6 @@ Each job has one small file in `<data_dir>/schedules/`. Times are those of the w
 polls its schedule instead of sleeping for an interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@ A journalling file system serves concurrent syncs with one journal commit. Synci
 together therefore takes little longer than syncing one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

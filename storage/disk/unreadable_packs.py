@@ -4,8 +4,6 @@ Any process of a node can leave a pack's name in the folder of suspects. A suspe
 damaged: a transaction may have removed it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

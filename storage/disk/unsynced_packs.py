@@ -5,8 +5,6 @@ The caller must be able to write such a pack again after a power cut. OSError pa
 are strings here, because building a `Path` costs more than a system call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import uuid

@@ -4,8 +4,6 @@ A forge asks for many commits whether one branch contains them. Each query resum
 the last query stopped.
 """
 
-from __future__ import annotations
-
 import heapq
 import threading
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Owns the check of everything stored: packs by their digests, objects by their id
 rules, references between objects, and refs. It reads all of it: run it in a worker process.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

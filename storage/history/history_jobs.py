@@ -1,7 +1,5 @@
 """Queries about history as worker jobs, and the caches that a worker keeps between them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar, Literal
 

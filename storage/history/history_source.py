@@ -4,8 +4,6 @@ Owns the caches and the budget of a query. Object ids are content, so a cache ma
 all revisions of one repository; that an object exists is checked where a query begins.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Whole patches for `git apply`, and mails for `git am`. They leave out no file."""
 
-from __future__ import annotations
-
 import base64
 import re
 import string

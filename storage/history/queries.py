@@ -4,8 +4,6 @@ The edge answers a small query itself and sends a large query to a worker. Limit
 of a query, named like their keys in [api]; a truncated result names that key.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence

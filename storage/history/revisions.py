@@ -9,8 +9,6 @@ Owns that grammar. Source: gitrevisions(7). As with git, a whole id is that obje
 are called, and a ref goes before an abbreviated id.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import unhexlify
 from collections.abc import Callable

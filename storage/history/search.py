@@ -4,8 +4,6 @@ Owns the search. A regular expression of a client can take for ever (patterns.py
 worker process, and with a budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -5,8 +5,6 @@ They are written part by part. A part is one byte, `J` (a record in JSON) or `B`
 then four bytes of length and the body. Bytes belong to the record before them.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ Runs in a worker. `storage/maintenance/delta_search.py` makes new deltas, and
 packs (replacement.py).
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging

@@ -6,8 +6,6 @@ the tables are derived files that no replica checks. An estimate may therefore o
 walk (retention.py), and never decides that an object is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import NamedTuple
 

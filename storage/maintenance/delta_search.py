@@ -4,8 +4,6 @@ As in git, the newest version of a file is whole and older ones are deltas, so t
 read fastest. Objects that the search leaves out keep their stored form.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from bisect import bisect_left, insort

@@ -4,8 +4,6 @@ Compressed or generated files gain nothing, and a search that finds that out cos
 pushes did. The sample is spread evenly over the packs' bytes. In doubt, an entry counts as saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Final

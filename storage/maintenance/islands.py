@@ -6,8 +6,6 @@ base of its delta is not among those. So a base belongs to the island of its del
 one. Only the commits of the merged packs count, and a wrong island costs only time or bytes.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

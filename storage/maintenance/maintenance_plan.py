@@ -10,8 +10,6 @@ everything merged with what was pushed last, nothing in a busy repository would 
 automatic runs merge packs of about the same age, unless there are too many of them even then.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import zlib

@@ -12,8 +12,6 @@ A chain that is too long continues with a *shortcut*: a delta against its last s
 whole object. A file then needs a whole copy about every 1,200 versions, instead of every 50.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -2,8 +2,6 @@
 file's id and size.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 

@@ -9,8 +9,6 @@ Packs are looked for wherever a pack may be on this node: a replacement may wait
 log before the pushes that it consolidates are applied, or after another one removed them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

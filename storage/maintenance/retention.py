@@ -5,8 +5,6 @@ need a dead object again, and finds the pointers that keep LFS files. The walk i
 takes about 100 bytes per retained object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Iterator
 
 from quorepo.storage.errors import DamagedPack

@@ -5,8 +5,6 @@ replace them. It is 0 if a merge had no time for the whole search. A lost or wro
 or puts off a search, so it has no checksum.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quorepo.storage.disk.layout import SEARCHED_KIND, GroupLayout, derived_path

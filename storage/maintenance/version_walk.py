@@ -3,8 +3,6 @@
 The packs may hold any part of a history, so a missing commit or tree just ends a step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple

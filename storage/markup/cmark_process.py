@@ -4,8 +4,6 @@ No signal handler can interrupt its C code, it aborts when memory runs out, and 
 document. This file is also that process's program. It imports nothing of ours, to start quickly.
 """
 
-from __future__ import annotations
-
 import resource
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Renders code as HTML without highlighting, so that a reader sees every character, in order."""
 
-from __future__ import annotations
-
 import html
 
 from quorepo.storage.markup.invisible import replace_invisible

@@ -1,7 +1,5 @@
 """Highlights code with Pygments' lexers. The pages' styles give the classes their colours."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

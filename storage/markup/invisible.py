@@ -4,8 +4,6 @@ them.
 A language model or a compiler reads them, so every page must show them to a reviewer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

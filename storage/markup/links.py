@@ -1,7 +1,5 @@
 """Resolves the URLs of the links and images in a rendered document."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Container

@@ -3,8 +3,6 @@
 The sanitiser comes last, so no mistake of an earlier step can let anything through.
 """
 
-from __future__ import annotations
-
 import html
 import re
 

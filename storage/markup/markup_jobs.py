@@ -4,8 +4,6 @@ indefinitely, so only a worker runs them.
 The libraries are imported by the first job, so that no process starts more slowly for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Finds the files that a folder's web page may show as its README, in a folder of any size."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

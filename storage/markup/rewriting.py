@@ -4,8 +4,6 @@ for light and dark themes.
 Its output is not safe yet: the sanitiser follows.
 """
 
-from __future__ import annotations
-
 import collections
 import html
 import re

@@ -9,8 +9,6 @@ There a sentence is isolated as a whole, and everywhere else each run of words.
 The functions take escaped text. Its tags must be ASCII, except for `isolate_code`.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 

@@ -5,8 +5,6 @@ Whoever writes an unprotected file can make it look like a protected file's old 
 the merge has not chosen to change that file, so this holds for a rule's editors too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ limits are those of Linux; `storage/operations/portability.py` warns of what onl
 refuse.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

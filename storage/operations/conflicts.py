@@ -1,7 +1,5 @@
 """The types that describe a merge's conflicts to a caller, and the caller's resolutions of them."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Collection, Sequence

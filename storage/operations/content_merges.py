@@ -6,8 +6,6 @@ repository. libgit2 thus needs neither the stored repository nor its object form
 pygit2 is slow to load, and the edge imports this module without merging: the functions import it.
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

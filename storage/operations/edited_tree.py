@@ -1,7 +1,5 @@
 """Edits the entries of one tree, and encodes it in git's order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from quorepo.storage.git.objects.tree_modes import FOLDER

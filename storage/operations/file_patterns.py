@@ -5,8 +5,6 @@ and everything in a protected folder is protected. Unlike in git, a pattern also
 that macOS or Windows could resolve to it. An exception does not, so that it opens no further path.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Sequence

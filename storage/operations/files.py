@@ -5,8 +5,6 @@ Folders are read when a path leads into them and written when something in them 
 became empty goes, as in git. Refusals name the path and change nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

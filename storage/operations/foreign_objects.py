@@ -4,8 +4,6 @@ The pack gets each object that the tip reaches and the target lacks, and no othe
 as the base of a delta.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

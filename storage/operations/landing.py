@@ -5,8 +5,6 @@ A push is read with its own pack and the results before it, and gets a pack of o
 its result needs. So nothing of a refused push reaches another push, or the repository.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import itertools

@@ -3,8 +3,6 @@
 Another diff puts the edges of conflicts elsewhere, in every seventh conflicting file of git/git.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Merges the lines of three texts, with the conflicts and markers that git's merges write."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Sequence
 

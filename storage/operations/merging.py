@@ -4,8 +4,6 @@ This module chooses the commits to merge and writes the new commits.
 `storage/operations/threeway.py` merges the trees.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

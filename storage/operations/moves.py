@@ -7,8 +7,6 @@ tables, and can put an edit into the wrong file. Here a pairing that depends on 
 because a wrong guess would go unnoticed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Holds new objects on top of a repository's packs, until they are written as one pack."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from binascii import unhexlify

@@ -1,7 +1,5 @@
 """The worker jobs that make commits and tags, and verify the new objects like a pushed pack."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@
 mail in which a diff may be only quoted.
 """
 
-from __future__ import annotations
-
 import binascii
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ understand; this reader refuses those that may be a change. libgit2 and dulwich 
 neither finds a hunk at an offset, and libgit2 reads neither `--no-prefix` nor SHA-256.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ A content comes only from the patch and from the tree that it changes. Git also 
 id that a binary patch names; here that would show objects which the caller may not read.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import re

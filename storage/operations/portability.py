@@ -4,8 +4,6 @@ Only names that an operation adds count, so a change to an old file stays silent
 Windows are those of Git for Windows (compat/mingw.c: is_valid_win32_path).
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A clone stores refs as files, so the rules for paths apply (`portability.py`). I
 branches and one for tags, and fetches no other refs.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator
 

@@ -5,8 +5,6 @@ may not lose a change to one, which it could by moving to commits that other ref
 Both read only the trees that differ, and in which a pattern can match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ request. Only a rebase that conflicts is tried again without the `copies`, and o
 each of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

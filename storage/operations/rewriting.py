@@ -1,7 +1,5 @@
 """Replaces files in a tree. Not recursive: trees may be thousands of folders deep."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from quorepo.storage.git.objects.tree_modes import FOLDER

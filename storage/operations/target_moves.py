@@ -2,8 +2,6 @@
 commit reads only the paths that the commit changes. git caches renames during a rebase too.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

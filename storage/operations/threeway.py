@@ -4,8 +4,6 @@ This module decides about paths that both sides changed. `storage/operations/mov
 files, and `storage/operations/line_merges.py` merges lines. Only folders that differ are read.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections import Counter, defaultdict

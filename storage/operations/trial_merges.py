@@ -5,8 +5,6 @@ A diff from a merge base can lack changes that a merge makes: the merge uses all
 follows renames.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec import Struct

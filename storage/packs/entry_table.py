@@ -7,8 +7,6 @@ and a gigabyte, so whoever writes a large pack also writes this table, like git'
     offsets u64, and the end of the last entry; positions in the index u32; types u8
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from array import array

@@ -8,8 +8,6 @@ or a bundle, uses the standard zlib.
 `zlib.error` from here is not the standard library's class.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:

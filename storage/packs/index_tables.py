@@ -5,8 +5,6 @@ descriptors per file for as long as it lives (1,000 packs exhaust them), is not 
 threads, and needs three times as long per lookup.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import sys

@@ -6,8 +6,6 @@ both survive a move of the whole run (gitformat-pack(5)). As in a completed thin
 that clients sent come first, and the appended bases follow.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 

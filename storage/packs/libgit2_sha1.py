@@ -1,7 +1,5 @@
 """Hashes objects of any type with libgit2's SHA-1, which detects collision attacks."""
 
-from __future__ import annotations
-
 import threading
 
 from quorepo.storage.libgit2 import pygit2

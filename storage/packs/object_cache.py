@@ -1,7 +1,5 @@
 """A cache of recently read, inflated objects, shared by all packs that a process has open."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Container

@@ -4,8 +4,6 @@ Like git, it uses SHA-1DC (Stevens and Shumow, 2017), which recognizes an attack
 objects. Reads and maintenance use plain SHA-1, so that whatever is already stored stays usable.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Callable

@@ -5,8 +5,6 @@ the few newest small packs; any other unopened pack moves the read to a thread
 (`read_budget.leave_event_loop`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.storage.packs.pack_set import PackSet

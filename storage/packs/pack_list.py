@@ -5,8 +5,6 @@ The revisions of a repository mostly differ by packs at the end, so their sets s
 set sees only the packs before its own length.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Final

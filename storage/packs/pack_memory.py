@@ -5,8 +5,6 @@ Whoever attaches one calls `account_memory` on its owner, and the table is freed
 Mapped files do not count, because the kernel can take their pages back. All sizes are estimates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 KEPT_BYTES_MAX = 96 * 1024 * 1024

@@ -6,8 +6,6 @@ that nothing in it refers to; they reach all of a closed pack. Finding them mean
 pack, which `storage/verify/ingest.py` and `storage/git/tables/roots.py` do.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

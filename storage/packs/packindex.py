@@ -5,8 +5,6 @@ so), but wants a list of tuples, a gigabyte for five million objects, and writes
 itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from array import array

@@ -8,8 +8,6 @@ passes it to a thread, and a thread to a worker. Workers have no budget.
 No budget allows an object above `OBJECT_BYTES_MAX`. `PackSet.get_at` enforces that.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A fork's packs are hard links to its source's. Must not hold anything that depen
 other packs or on its refs.
 """
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

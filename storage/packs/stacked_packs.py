@@ -1,7 +1,5 @@
 """Overlays extra packs on a repository's own, so that object lookups see both."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.storage.packs.pack_set import PackSet

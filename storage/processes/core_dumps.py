@@ -3,8 +3,6 @@
 Source: core(5). It loads on every system, because the command line uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ They run in daemon threads, so they hold up no event loop, no other pool and no 
 names what this process has waited for too long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

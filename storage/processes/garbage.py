@@ -5,8 +5,6 @@ them several times at the exit. With all of quorepo imported, a full scan stops 
 50 ms. These scans find almost nothing, and take a third of a command's time.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import time

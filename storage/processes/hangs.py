@@ -4,8 +4,6 @@ The supervisor uses this for its children, and a pool for its workers. The evide
 because a busy process cannot speak for itself. rpc/node/DESIGN.md explains the rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

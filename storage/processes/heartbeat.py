@@ -5,8 +5,6 @@ All go to the supervisor as lines on one pipe; without a supervisor, nothing is 
 side is storage/processes/hangs.py. Must not import anything heavy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os

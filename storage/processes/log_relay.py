@@ -4,8 +4,6 @@ The supervisor puts a pipe in the place of its standard error, and its children 
 native output and tracebacks pass through here too, and a child's last message outlives the child.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import fcntl

@@ -8,8 +8,6 @@ Owns the form of a line, its level, and which request a task works for: a line t
 writes names it.
 """
 
-from __future__ import annotations
-
 import contextvars
 import io
 import json

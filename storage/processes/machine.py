@@ -3,8 +3,6 @@
 Sources: cgroups(7), and the kernel's admin-guide/cgroup-v2 and cgroup-v1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

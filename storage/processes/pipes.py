@@ -1,7 +1,5 @@
 """Measures how far the reader of a pipe is behind."""
 
-from __future__ import annotations
-
 import sys
 
 if sys.platform != "win32":  # the client imports this with the logging, but never calls it

@@ -3,8 +3,6 @@
 Owns the exit codes. Must not import anything heavy: it runs before everything else.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

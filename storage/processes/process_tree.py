@@ -4,8 +4,6 @@ psutil's `children` reads every process of the machine. That is too slow for the
 fails where /proc is mounted with `hidepid=noaccess`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Owns how CPU time is given to stacks. Only names of code and of threads leave th
 value. Must not import anything heavy.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Awaits an asyncio task that may outlive all its callers, and logs its failure."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable

@@ -4,8 +4,6 @@ Waking a sleeping process costs more CPU than most polls do, and a node has doze
 pause is shortened a little until it ends at a multiple of its interval, where the others end too.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 _GRID_S_MAX = 1.0  # longer intervals need only meet the others, and then do so sooner

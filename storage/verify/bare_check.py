@@ -7,8 +7,6 @@ delta by delta. If every object is intact and names only objects that are there,
 whole. Only otherwise does the walk find out whether a ref reaches the fault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import mmap

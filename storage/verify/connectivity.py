@@ -4,8 +4,6 @@ Owns the set of references that are still open. The store is closed: whatever a 
 to is stored (storage/DESIGN.md, invariant 3), so an object that exists needs no walk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

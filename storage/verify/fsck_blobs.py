@@ -6,8 +6,6 @@ tolerant or a stricter parser would let an attacker hide a line from the check. 
 packs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

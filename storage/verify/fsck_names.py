@@ -6,8 +6,6 @@ trailing dots and spaces, knows `git~1` and streams (`.git:x`), HFS+ ignores som
 nothing of trees.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import re

@@ -5,8 +5,6 @@ does. git checks what it receives strictly, so a warning of `git fsck` is an err
 let through. Knows nothing of objects.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final, Literal, cast

@@ -1,7 +1,5 @@
 """The worker jobs that verify pushed packs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path

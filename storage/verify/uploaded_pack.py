@@ -4,8 +4,6 @@ An upload is incomplete as long as another process holds an exclusive flock(2) o
 then the file only grows, and its reader neither changes it nor reaches the end of its checks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import mmap

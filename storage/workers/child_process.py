@@ -3,8 +3,6 @@
 Workers and the process of an import are such children.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

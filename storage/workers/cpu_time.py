@@ -4,8 +4,6 @@ A signal interrupts such a call when the budget is spent; Python's `re` checks f
 matches. No other code is interrupted. Use it only in the main thread of a worker.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from types import FrameType

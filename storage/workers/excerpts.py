@@ -6,8 +6,6 @@ commit. `excerpt` raises `NeedsExcerpt` with the job that computes it. The read'
 worker do that job, puts the result into the read's budget, and starts the read again.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription

@@ -6,8 +6,6 @@ three pipes. The template answers with the process id, and later with the exit c
 connection ends before that, the worker is killed, whichever side has ended it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

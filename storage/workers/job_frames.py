@@ -3,8 +3,6 @@
 The receiver names the type that it expects.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import struct

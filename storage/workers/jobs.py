@@ -8,8 +8,6 @@ hostile packs, so its messages never choose a class to build: no pickle.
     from the worker   `Ready`, once; then any number of `Progressed`, and `Finished` or `Failed`
 """
 
-from __future__ import annotations
-
 import pkgutil
 import zlib
 from collections.abc import Callable

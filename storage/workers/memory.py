@@ -8,8 +8,6 @@ gets a MemoryError beyond that. Slots are file locks: the pools of all the node'
 them, and a killed worker frees its slot.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

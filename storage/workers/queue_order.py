@@ -9,8 +9,6 @@ The shares come before all this: the user with the fewest slots is next, and amo
 likewise. Reads no clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ A new worker must first open the repository's packs, while checking one push tak
 milliseconds. One event loop owns it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ is next, and users that hold equally many take turns. A user's names share its s
 way, so more names bring no more slots. `queue_order.py` has the order in detail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -5,8 +5,6 @@
 The client is push_load/main.go. It fails the run unless git finds every acknowledged push.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

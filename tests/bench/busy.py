@@ -5,8 +5,6 @@
 PATH is a bare clone of git/git. The client only drains the answers.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

@@ -17,8 +17,6 @@ etcd cannot be driven from inside, so its client's CPU counts against it, as our
 A round of all takes about two minutes; --quick: 16 and 64 clients, one round of a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

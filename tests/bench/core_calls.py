@@ -7,8 +7,6 @@ after the other with a millisecond between them, as one client's requests have. 
 both processes together, per call.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Three core processes on loopback, each with a load inside (engine_node.py): the engine alone."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -13,8 +13,6 @@ Reads one command a line from standard input, JSON, and answers each with a line
 dictionary in memory: what is left is the engine (Raft, journal, streams between the nodes).
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -5,8 +5,6 @@ client is built from etcd_load/ with `go`, both into `$QUOREPO_BENCH_CACHE` (def
 `~/.cache/quorepo-bench`), once. `apt-get update` may be needed before.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Field numbers are those of etcd's rpc.proto; what is not sent or read is left ou
 allows.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

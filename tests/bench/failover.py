@@ -7,8 +7,6 @@ kill to the end of the first push that was started after it. Every run checks th
 acknowledged is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

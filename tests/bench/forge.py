@@ -8,8 +8,6 @@ gets that commit. Gitea's CPU includes its git processes, and leaves out the pus
 fetch of the cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

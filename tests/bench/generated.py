@@ -4,8 +4,6 @@ Not random bytes: an edit changes a few lines of a file that stays, so that pack
 Real histories also have large files that tools write, and those decide what new deltas cost.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The peer: C git's own smart HTTP server, as careful about the disk as we are."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

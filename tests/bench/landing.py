@@ -6,8 +6,6 @@ Each client is a clone that changes a file of its own, and has one commit under 
 run fails unless the branch has every acknowledged commit exactly once.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import itertools

@@ -7,8 +7,6 @@ token, repository and oids (two commits that it has). Prints one line of JSON: c
 p50_ms, p99_ms, cpu_s of this client. Must not start servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

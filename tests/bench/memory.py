@@ -8,8 +8,6 @@ The log is cut on the way by the product's own limits, so entries, segments and 
 everything that a year of use would; --quick: 20,000 commits. A million takes about ten minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -9,8 +9,6 @@ and with the recorded files as resolutions the recorded tree, wherever git's mer
 Each difference is printed, and makes the exit code 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import os

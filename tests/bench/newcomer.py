@@ -13,8 +13,6 @@ Prints seconds, MiB/s, and the newcomer's time over the clone's. The newcomer is
 down on purpose (raft.snapshot_bytes_per_s = 0); by default it pulls 100 MiB/s at most.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import os

@@ -8,8 +8,6 @@ and as a diff on an older commit against `git apply`. Each difference is printed
 exit code 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import sys

@@ -1,7 +1,5 @@
 """The whole product for a load from outside: a demo of three nodes with a small repository."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A fetching client that only drains: the same request bytes for all servers, no git between."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

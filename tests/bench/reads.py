@@ -9,8 +9,6 @@ GetRef    the product: RefService.GetRef (linearizable) over grpc.aio, from a pr
 etcd aio  gets from that same grpc.aio client
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

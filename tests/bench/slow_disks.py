@@ -7,8 +7,6 @@ second has the syncs for each of their requests, on the leader and on a follower
 to its own repository. The requests are those of git and git-lfs, without their processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

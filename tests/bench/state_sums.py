@@ -5,8 +5,6 @@
 Times are CPU times. Each repository has three refs, one pack and one push in its history.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

@@ -5,8 +5,6 @@
 Its own CPU is not counted, only that of the git processes it has waited for.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

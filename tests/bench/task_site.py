@@ -5,8 +5,6 @@ Each new repository copies a model's rows and folder, with its own id, path, com
 The result depends only on the node's state, so the replicas of a cluster stay equal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

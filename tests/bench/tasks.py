@@ -11,8 +11,6 @@ The template has one commit. With `--template`, it has the history of a clone's 
 pushes. `rate` then forks that one, and `template` compares the two.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import collections

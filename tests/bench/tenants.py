@@ -6,8 +6,6 @@ One node has the default configuration. The tenants have accounts of their own, 
 account has minted for them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@
 Each side is a demo of three nodes, and the tier is a folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

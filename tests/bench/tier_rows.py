@@ -1,7 +1,5 @@
 """Writes many repositories into a stopped demo and its tier; pushes would take an hour."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

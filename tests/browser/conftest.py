@@ -1,7 +1,5 @@
 """The browser, and a cluster with the hostile repository for each file of tests."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """A repository whose names and contents try to run scripts, load from elsewhere or burst pages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.git import WorkTree

@@ -3,8 +3,6 @@
 The tests share one cluster, and the last ones break it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """A reader marks lines, reads a blame and uses the menus: by mouse, by keyboard and on a phone."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A review in a real browser: its pages, pictures and right-to-left prose, and its dead ends."""
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import zlib

@@ -3,8 +3,6 @@
 `tests/browser/install.sh` gets Chromium and axe-core.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Iterator

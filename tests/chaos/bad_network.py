@@ -13,8 +13,6 @@ may lose 1 % of the packets. Some cuts of a leader's link last until all nodes s
 of them. Needs root.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import itertools

@@ -9,8 +9,6 @@ but it must never call acknowledged data absent or damaged. At the end every rep
 and checked. The run with a folder has a backup; the run with SeaweedFS has none.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

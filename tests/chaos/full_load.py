@@ -7,8 +7,6 @@ Exit status 1 if a process was killed or restarted, a leader handed over, an ack
 missing, or one kind of work never succeeded. Elections after missed heartbeats are only reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

@@ -7,8 +7,6 @@ Exit status 1 when a step ended otherwise, or a push that was acknowledged is mi
 preview did not say so.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -13,8 +13,6 @@ With --libraries, four git libraries push too, and every node must have what the
 With QUOREPO_WORKERS__FRONTS=2 the nodes have fronts, which are killed too.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

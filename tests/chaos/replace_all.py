@@ -9,8 +9,6 @@ end every node that is left must have every acknowledged ref. Exit status 1 when
 a clone failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -5,8 +5,6 @@
 Exit status 1 when a step ended otherwise, or the new replica lacks an acknowledged push.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

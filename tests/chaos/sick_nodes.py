@@ -11,8 +11,6 @@ and the killing of hung processes. Each answer is compared with what it must be
 former load must work again (support/load/bursts.py). Needs a C compiler.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

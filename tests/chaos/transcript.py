@@ -1,7 +1,5 @@
 """Runs `quorepo` commands against a demo and prints them with their output."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

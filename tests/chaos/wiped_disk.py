@@ -9,8 +9,6 @@ snapshot, all packs by digest and the rest by the log, and vote again. At the en
 every acknowledged ref and a clone that fsck finds whole. Exit status 1 when something is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import http.client

@@ -8,8 +8,6 @@ The credential stands in the URL; for SSH it is in GIT_SSH_COMMAND. dulwich's ow
 substitute, because it exits with 0 after a refused ref.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

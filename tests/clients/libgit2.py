@@ -8,8 +8,6 @@ The credential stands in the URL; for SSH it is the key in the file QUOREPO_KEY.
 Exit code 3: the call returned normally, but a ref was refused.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -3,8 +3,6 @@
 go-git and home-made tools come close to it. What is sent must stand for itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import zlib

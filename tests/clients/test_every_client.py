@@ -1,7 +1,5 @@
 """One story, told with every git client that users have, over HTTP and over SSH."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

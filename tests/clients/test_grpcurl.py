@@ -1,7 +1,5 @@
 """docs/api-clients.md, run as it stands with the real grpcurl against a real edge."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

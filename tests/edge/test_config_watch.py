@@ -1,7 +1,5 @@
 """A running node takes `[git.fsck]` from its changed configuration file, and tells of the rest."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

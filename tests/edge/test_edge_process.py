@@ -1,7 +1,5 @@
 """The edge as a process of its own, beside a core that answers on its private socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

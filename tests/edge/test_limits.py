@@ -1,7 +1,5 @@
 """Every limit of a push or a fetch is refused by its name, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the targets under atheris, and keeps one input for each place that raises unexpectedly."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import hashlib

@@ -4,8 +4,6 @@ A target takes bytes. It returns, or raises one of `REFUSALS`; anything else is 
 add the lengths, checksums and compression themselves, which a mutation would only break.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

@@ -1,8 +1,6 @@
 """A Kubernetes cluster in namespaces of its own: the real control plane, and the stand-in of
 `node/` for its machines. Nothing in it can reach another network. Needs root."""
 
-from __future__ import annotations
-
 import compileall
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The programs see a home and a kubeconfig of their own, and nothing of the machine's environment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

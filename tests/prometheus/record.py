@@ -7,8 +7,6 @@ have. The files in `drills/` are written anew. To be run again when metrics chan
 mean; `test_drills.py` says what must come of it.
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import contextlib

@@ -3,8 +3,6 @@
 Owns the format of the files in `drills/`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

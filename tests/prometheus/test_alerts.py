@@ -1,7 +1,5 @@
 """When single alerts fire and when they do not, in clusters that no drill has."""
 
-from __future__ import annotations
-
 import pytest
 
 from prometheus.series import RULES

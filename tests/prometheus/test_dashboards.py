@@ -1,7 +1,5 @@
 """What the cluster's dashboard says in situations that the live test does not have."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 What the nodes showed was recorded from real ones (`record.py`); the last values go on for a while.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from prometheus.series import (

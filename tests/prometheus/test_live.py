@@ -1,8 +1,6 @@
 """A real Prometheus looks at a real cluster that is in use: every query of the dashboards has data,
 every rule evaluates, and what the rules name is there."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

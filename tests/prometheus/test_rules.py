@@ -1,7 +1,5 @@
 """The alerts as they are written: they name what is there, and tell an operator what to do."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

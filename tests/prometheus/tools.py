@@ -1,7 +1,5 @@
 """Prometheus' own programs, or why a test is skipped without them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Mapping

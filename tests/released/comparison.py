@@ -1,7 +1,5 @@
 """What a release offered and this program does not: of commands, Python names and documents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,8 +1,6 @@
 """A test of a released program runs against the oldest and the newest release, and with --slow
 against the others too. A test of stored data runs on every fixture."""
 
-from __future__ import annotations
-
 import pytest
 
 from released.fixture import WITH_FIXTURES

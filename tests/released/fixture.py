@@ -5,8 +5,6 @@ nodes that were killed, their backup and tier, and `manifest.json`, which says w
 n3 was drained, and killed earlier than the others. make_fixture.py writes these files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import json

@@ -1,7 +1,5 @@
 """Checks that a cluster has what a fixture's manifest lists, after an upgrade or a restore."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 Rewrite it for each release that raises the level.
 """
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -4,8 +4,6 @@ It needs the release's commit in git's history, and libfaketime from `make clien
 released program calls the nodes, so today's client need not know them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

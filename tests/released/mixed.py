@@ -1,7 +1,5 @@
 """A demo cluster whose nodes run different programs."""
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

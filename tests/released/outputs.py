@@ -6,8 +6,6 @@ half a second of imports. What is made in the cluster lies below PREFIX, and FOL
 URL is the cluster's for git. The cluster has a backup and a tier, and nothing listens on port 1.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

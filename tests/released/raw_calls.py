@@ -1,7 +1,5 @@
 """Calls of the public API as JSON, through the stubs of whichever program imports this."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

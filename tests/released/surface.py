@@ -4,8 +4,6 @@ Run as a script by a released program and by ours, so it imports nothing of thes
 program only what users have: the package `quorepo` and the tree of its commands.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

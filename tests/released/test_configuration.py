@@ -1,7 +1,5 @@
 """A configuration file of a release is read here, and means the same."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Scripts and applications of the last release find their commands, options and Python names."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Programs that follow the last release's manual keep working after an upgrade of the nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shlex

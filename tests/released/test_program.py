@@ -1,7 +1,5 @@
 """How the released programs are got."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What was generated from a release's protos, and what its nodes say, is still understood."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

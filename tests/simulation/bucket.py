@@ -1,7 +1,5 @@
 """A store in memory that is down at times, and loses or damages uploads that it acknowledged."""
 
-from __future__ import annotations
-
 import random
 import types
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Imitated: the cut of the log (compaction.py), and the fetch from a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

@@ -5,8 +5,6 @@ same request id, on any node, alone or in an entry that it shares with other req
 answer to one request must be the same.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Sequence

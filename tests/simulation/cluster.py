@@ -4,8 +4,6 @@ Owns the set of nodes, and the end of a schedule: the faults stop, and the clust
 bounded time. tests/simulation/faults.py owns the faults.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 import random

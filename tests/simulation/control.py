@@ -8,8 +8,6 @@ directions, slow links. With `--power`, a power cut besides: stock never syncs, 
 be as it was up to 5 s before. If this finds nothing, the simulator is worth nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import functools

@@ -18,8 +18,6 @@ Files are only ever appended to, made new, or written over where they have zeros
 refused here. Folders are there as soon as somebody names them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -3,8 +3,6 @@
 Owns time.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

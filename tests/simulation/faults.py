@@ -4,8 +4,6 @@ Owns: doing it, and undoing what does not end by itself. Draws its targets from 
 check anything.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

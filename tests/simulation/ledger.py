@@ -4,8 +4,6 @@ Owns the account, kept from what the journal is told to do and from the virtual 
 what the engine believes. `Node` is one of these.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast

@@ -4,8 +4,6 @@ Work for a thread is one event, after a delay. So coroutines interleave wherever
 threads never interleave within their functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

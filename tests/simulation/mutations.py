@@ -6,8 +6,6 @@ Owns the table; what a mutant changes is the text of one method, so that a mutan
 changed says so instead of testing nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import inspect

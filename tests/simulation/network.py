@@ -6,8 +6,6 @@ stream is reported to its sender and what was on its way is lost; a newer stream
 ends the older one. Everything else may go wrong.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, Protocol

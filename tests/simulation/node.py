@@ -4,8 +4,6 @@ Owns: what a process of the product would: one Raft thread (`RaftHost.step`), on
 pack gate; and the life of that process. Faults come from outside.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 import random

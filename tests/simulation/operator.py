@@ -4,8 +4,6 @@ Owns which changes are requested. The engine may refuse any change; the rules fi
 wrongly accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ stored, byte for byte, and nothing under the name of a pack that is not that pac
 faults while a pack is copied ahead of its entry (`stage`), and packs are no git packs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import sqlite3

@@ -7,8 +7,6 @@ was put here, a fault of the product is pinned by a unit test besides, and mutan
 are the standing proof that schedules find what they should. Only a seed that ends in 0 has a tier.
 """
 
-from __future__ import annotations
-
 REGRESSIONS: dict[int, str] = {
     14: "a learner that knows only founders has to answer a leader that came later: the way back "
     "to a guest's stream (peer transport, `_admit`)",

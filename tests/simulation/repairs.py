@@ -5,8 +5,6 @@ The product's own are the reluctance to lead, the staging, `prepare_for_repair`,
 damaged, and the snapshot is any peer's, however old: the switch alone must keep Raft's promises.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -5,8 +5,6 @@ the leadership. The revert waits until all other nodes have the node's whole log
 majority has the evidence, and no invariant may fail, whichever faults follow.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from typing import TYPE_CHECKING

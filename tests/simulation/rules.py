@@ -5,8 +5,6 @@ check names its promise and raises Violation. Callbacks of futures swallow excep
 violation is kept in `broken` and raised at the next step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

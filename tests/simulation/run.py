@@ -3,8 +3,6 @@
 Owns: seeds, processes, what is printed. One schedule is schedule.py's.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import dataclasses

@@ -4,8 +4,6 @@ Owns: when what happens. The same seed gives the same schedule, in every process
 PYTHONHASHSEED pinned (pysyncobj iterates over sets).
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

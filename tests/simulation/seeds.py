@@ -6,8 +6,6 @@ what is simulated has schedules that nobody has seen. Owns no schedule. Knows no
 may be absent.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import hashlib

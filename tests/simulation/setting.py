@@ -4,8 +4,6 @@ Livelocks show with large batches and delays near the heartbeat, lost rules with
 everything varies. Owns no event.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

@@ -8,8 +8,6 @@ network that is slow, cut or at the other end of a restart in between, and the n
 failpoint within a step. Packs arrive whole.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ Both run `StateStore`, and hold the applied index in the database. A power cut t
 an earlier commit, as SQLite with synchronous=NORMAL does: never behind the last `sync`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -6,8 +6,6 @@ that shows it again. Schedules run in processes of their own, because PYTHONHASH
 pinned.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

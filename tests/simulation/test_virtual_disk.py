@@ -1,7 +1,5 @@
 """The virtual disk forgets exactly what a disk may forget."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

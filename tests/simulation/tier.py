@@ -5,8 +5,6 @@ requests. Imitated: the cluster's side of an expiry (tier_releases.py), and a re
 registers and then counts on the copies without a mark. cache.py has the side of a node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sqlite3

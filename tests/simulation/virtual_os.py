@@ -5,8 +5,6 @@ the seam: `install` replaces the name `os` in the modules that write journal, vo
 so the product carries nothing for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

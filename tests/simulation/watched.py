@@ -4,8 +4,6 @@ They also skip work that costs time and tests nothing here: encoding messages in
 (`lean`), and publishing the status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 

@@ -1,7 +1,5 @@
 """Users, grants and repositories on an edge under test, made through its API by the admin."""
 
-from __future__ import annotations
-
 import uuid
 
 from quorepo.v1 import access_pb2, repository_pb2, user_pb2

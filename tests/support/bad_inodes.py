@@ -1,7 +1,5 @@
 """Files and folders that exist, but whose `stat` fails."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A callback's server on loopback, whose answers a test scripts."""
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """The command line against a stub of the gRPC API, in this process."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A script too, `client_page.py PAGE`, for an interpreter with another quorepo: so
 of these tests. The cluster is that of QUOREPO_ENDPOINT and QUOREPO_TOKEN.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A demo cluster of real processes, started by the command and driven through its files."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

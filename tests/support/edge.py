@@ -1,7 +1,5 @@
 """An edge over a fake core, in a thread of its own, so that a test drives it with the real git."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """All failpoints at once, for tests that end something at any of them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Iterator

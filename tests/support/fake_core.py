@@ -1,8 +1,6 @@
 """A core without Raft: one node, real state stores and checks of packs that replace others, and the
 failures that a test asks for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

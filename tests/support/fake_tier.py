@@ -1,8 +1,6 @@
 """The tier of the fake core: a folder beside the data. With QUOREPO_TEST_EVICTS=1 an edge under
 test loses all packs and LFS files after every request, so any test finds a missing load."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

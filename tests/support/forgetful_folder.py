@@ -6,8 +6,6 @@ covered, else a part of it, or zeros. It watches `os`, so the product carries no
 simulator's disk (`simulation/disk.py`) is more thorough, and knows no folders that move.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

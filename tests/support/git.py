@@ -4,8 +4,6 @@ With QUOREPO_TEST_GIT3=1, `ENVIRONMENT` has the planned defaults of git 3.0. A p
 them as they are. A test's own commands go through `git`, which asks for what test data needs.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -5,8 +5,6 @@ cluster.
 git clients from it, through the same jobs (and the same JSON) that a node's worker processes run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

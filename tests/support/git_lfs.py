@@ -4,8 +4,6 @@
 `first` uses them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import subprocess

@@ -3,8 +3,6 @@
 Nothing of Gitea is in this repository: `micromamba` gets it from conda-forge, once.
 """
 
-from __future__ import annotations
-
 import base64
 import getpass
 import json

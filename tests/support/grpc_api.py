@@ -1,7 +1,5 @@
 """A sync client of the public gRPC API, whose calls raise the rich error of a refusal."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """C git's own HTTP server, `git http-backend`, on loopback: a source that others import from."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Imports from another git server, asked for through the API, and sources that misbehave."""
 
-from __future__ import annotations
-
 import threading
 from http.server import BaseHTTPRequestHandler
 from typing import Any

@@ -1,7 +1,5 @@
 """Worker jobs without a worker process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from quorepo.storage.operations.merging import Merge, Pick, Rebase

@@ -1,7 +1,5 @@
 """A stand-in for the Kubernetes API on loopback, and the service account of a pod that calls it."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import json

@@ -9,8 +9,6 @@ Knows nothing of tests. Uses the standard library alone: .ci/run starts with it,
 installed yet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

@@ -1,7 +1,5 @@
 """git-lfs's requests by hand, to an edge under test or to a node."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import json

@@ -4,8 +4,6 @@ The model knows the truth, such as who can serve, without asking the code under 
 tests/system/cluster/members/test_broken_links.py shows that real nodes behave like it.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 

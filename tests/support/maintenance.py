@@ -1,7 +1,5 @@
 """Maintenance of one edge over a core without Raft: on demand, and all the time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

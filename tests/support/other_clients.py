@@ -3,8 +3,6 @@
 `tests/clients/install.sh` gets them.
 """
 
-from __future__ import annotations
-
 import atexit
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """A receiver of OpenTelemetry's traces on loopback, by either protocol."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A visitor of the web pages without a real browser: it keeps cookies and follows no redirect."""
 
-from __future__ import annotations
-
 import html
 import http.client
 import re

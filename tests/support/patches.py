@@ -1,7 +1,5 @@
 """Applies a patch with git and with `storage/operations`, to compare the two."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates for tests of the peer port: a CA made once per process, and credentials of nodes."""
 
-from __future__ import annotations
-
 import atexit
 import datetime
 import functools

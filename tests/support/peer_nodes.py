@@ -1,7 +1,5 @@
 """Real grpc.aio nodes on loopback for the tests of cluster/peer, and a proxy that can go silent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

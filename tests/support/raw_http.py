@@ -1,7 +1,5 @@
 """HTTP requests byte by byte, and git's wire formats by hand."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """Ref names that break clones, and a way to store them as an older release did."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from unittest import mock

@@ -1,7 +1,5 @@
 """OpenSSH as git's users have it, but blind to this machine's configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

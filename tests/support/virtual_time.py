@@ -1,7 +1,5 @@
 """Runs coroutines that do no I/O under a clock that jumps to the next timer."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 

@@ -1,7 +1,5 @@
 """Waiting for a condition, never for a time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """A receiver of webhooks on loopback, whose answers a test chooses."""
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json

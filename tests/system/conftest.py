@@ -1,7 +1,5 @@
 """Clusters of three nodes, and what a test pushes to them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Everything that users do to repositories, while all kinds of faults hit the nodes, or the network
 between them: a short while of each run of `chaos` always, and an hour in all with --slow."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a wheel holds: the package under one name, its stubs and its data, and nothing else."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

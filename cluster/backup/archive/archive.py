@@ -4,8 +4,6 @@ purged repositories.
 DESIGN.md lists the names of all objects.
 """
 
-from __future__ import annotations
-
 import collections
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -2,8 +2,6 @@
 progress records (receipts).
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import hashlib

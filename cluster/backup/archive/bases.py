@@ -5,8 +5,6 @@ A base counts only on objects that are listed and have no mark. So it also close
 and repairs an archive that lost objects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

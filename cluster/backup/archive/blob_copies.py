@@ -7,8 +7,6 @@ an interrupted upload also continues where it stopped. Nothing is overwritten: i
 the writer makes the next copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

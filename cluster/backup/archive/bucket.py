@@ -3,8 +3,6 @@
 Every method blocks, may be called from any thread, and raises ArchiveUnavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

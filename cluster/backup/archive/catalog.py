@@ -4,8 +4,6 @@ A pack is a blob, lies in a segment, or was merged from parts that the catalog k
 a catalog for its packs, and the later segments add to it. Its facts hold in every timeline.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Any number of writers may run at once. They hold the same entries, and only one 
 the next segment; the others read that segment and continue after it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.cluster.backup.archive.archived_log import (

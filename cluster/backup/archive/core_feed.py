@@ -5,8 +5,6 @@ The core measures, so the figure stays true while the archiver is dead. This mod
 the object store, and never waits for the archiver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ about a restore: a node derives what is missing. An expiry and a purge remove th
 other pieces of its copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The errors of the backup archive."""
 
-from __future__ import annotations
-
 from quorepo.storage.errors import Rejected, Unavailable
 
 

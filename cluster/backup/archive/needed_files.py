@@ -5,8 +5,6 @@ The archive describes an LFS file as a pack without an index. Its digest is the 
 record, catalog or set can take it for a pack with the same bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from sqlite3 import Connection
 

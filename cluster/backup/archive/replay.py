@@ -4,8 +4,6 @@ replays the log with the nodes' state machine.
 It fetches no pack; unpacking.py does that for the state that comes out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -5,8 +5,6 @@ A copy of a quiet cluster cannot be told from the original, and may append first
 has the copy's history. So nothing is deleted in it while the other cluster shows that it runs.
 """
 
-from __future__ import annotations
-
 import time
 
 from quorepo.cluster.backup.archive.archive import Archive

@@ -6,8 +6,6 @@ during an outage, only this file shows that the journal has dropped entries that
 It also shows that the URL has held an archive. The journal and the uploads never rely on it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from pathlib import Path

@@ -7,8 +7,6 @@ Later formats must keep the magic, the format byte and the checksum: they distin
 object from one in a newer format.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import os

@@ -1,7 +1,5 @@
 """The URL of an archive. Importing this module does not load the object store's library."""
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 import os

@@ -7,8 +7,6 @@ So the node sees the successor, or the successor sees the lease. Only the rates 
 agree.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 

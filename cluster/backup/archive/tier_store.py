@@ -3,8 +3,6 @@
 cluster/tier/DESIGN.md lists the names of its objects.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ begins.
 Only one cluster can create a timeline, and that supersedes all timelines before it.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.backup.archive.archive import Archive
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.internal.v1 import archive_pb2

@@ -3,8 +3,6 @@
 A merged pack comes back as its parts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator

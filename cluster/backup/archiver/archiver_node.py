@@ -3,8 +3,6 @@
 Every method blocks, and any thread may call it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import shutil

@@ -2,8 +2,6 @@
 access to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

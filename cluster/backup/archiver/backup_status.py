@@ -3,8 +3,6 @@
 Pure; the edge uses it, so it must not import the object store.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING

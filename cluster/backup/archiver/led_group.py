@@ -4,8 +4,6 @@ snapshot, and when a `backup now` request is complete.
 One thread calls `upload`, and another calls `keep_restorable`, so a base delays no segment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -2,8 +2,6 @@
 (receipts).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -4,8 +4,6 @@ log after it, and their packs.
 It reads segments, but only looks for packs; a verification reads those.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """Decides which timeline of the archive this cluster may write, if any."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

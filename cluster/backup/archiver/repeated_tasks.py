@@ -5,8 +5,6 @@ until the step succeeds. The owner's own thread only talks to the core and calls
 that hangs does not look like a dead archiver.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 import threading

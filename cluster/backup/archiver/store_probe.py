@@ -3,8 +3,6 @@
 Only leaders write to it, so their errors alone cannot tell a broken node from a broken store.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The records are in the archive, so neither a restart nor a new leader repeats or delays a trial.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

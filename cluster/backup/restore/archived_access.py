@@ -1,7 +1,5 @@
 """Reads a repository's last path, grants and rules from states that were rebuilt from a backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from sqlite3 import Connection
 

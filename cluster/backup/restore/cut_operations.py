@@ -6,8 +6,6 @@ storage group decides whether a repository exists. Afterwards every path names a
 and every live repository has a path.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -6,8 +6,6 @@ A fork, an undeletion and a push that re-creates a path write their grants to th
 have the repository while the directory has only its path. In doubt, the repository is restricted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from sqlite3 import Connection
 

@@ -5,8 +5,6 @@ The only member of a new cluster has nobody to learn them from (cluster/members/
 a laxer configuration, it would show hidden refs to every reader and delete data early.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

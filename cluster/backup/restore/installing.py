@@ -4,8 +4,6 @@ The caller holds the directory's lock, has closed its states and its journal, an
 that stops a node from starting until all groups are installed. Both steps can be repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Container
 from pathlib import Path

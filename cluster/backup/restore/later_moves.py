@@ -5,8 +5,6 @@ A move removes grants from the old folder, but revokes nothing. So a restored se
 with its successor in the new folder. Knows only the moves that the history still has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Creates a restored cluster's timeline in the archive at its own backup.url."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path

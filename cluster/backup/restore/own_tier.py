@@ -4,8 +4,6 @@ lacks.
 cluster/tier/DESIGN.md has the rules. Only `fill` writes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from collections.abc import Callable, Collection, Iterable, Sequence

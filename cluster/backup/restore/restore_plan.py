@@ -3,8 +3,6 @@
 It only reads the archive, and writes only into a scratch folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -4,8 +4,6 @@ A clone or a consolidation has all packs of its repository open at once. With te
 parts, neither would ever succeed on the restored node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from sqlite3 import Connection
 

@@ -5,8 +5,6 @@ restore.tmp/    scratch states and fetched packs
 restored        the same file after the last step
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -2,8 +2,6 @@
 apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole

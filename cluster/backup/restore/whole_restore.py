@@ -5,8 +5,6 @@ A claim that supersedes the old cluster comes only after every pack is on this d
 The plan is then made again, because the old cluster may have archived more until it was fenced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -2,8 +2,6 @@
 users can access.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from sqlite3 import Connection

@@ -4,8 +4,6 @@ log, before one of those nodes takes over.
 cluster/members/histories.py decides about each pair. This module reads the archive's side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -6,8 +6,6 @@ entry nor a later one of its group was acknowledged. But a node of another relea
 it, and only its disk or the archive shows that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

@@ -5,8 +5,6 @@ cluster/backup/archive/succession.py is the other side of the lease. Must not im
 library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

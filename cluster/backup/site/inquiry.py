@@ -4,8 +4,6 @@ The cluster id finds the timeline, because the state of a node that catches up m
 earlier timeline.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import time

@@ -7,8 +7,6 @@ That holds only within one history, so the caller passes no archive that has ano
 (disagreements.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

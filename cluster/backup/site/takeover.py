@@ -9,8 +9,6 @@ The new cluster continues one history: the survivor's. The archive adds to it on
 same.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

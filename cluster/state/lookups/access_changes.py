@@ -4,8 +4,6 @@ The source is `access_history`. It has no row for the progress of a webhook or a
 sign-out, or for the path that a creation or an undeletion reserves.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 from typing import NamedTuple
 

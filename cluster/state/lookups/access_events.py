@@ -3,8 +3,6 @@
 Only reads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Looks up rows of a group's state by their keys, on any connection to it."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from quorepo.cluster.state.machine.commands import FIRST_SEEN_AHEAD_MS_MAX

@@ -1,7 +1,5 @@
 """Queries about one caller: its former grants, its signed-out sessions and its earlier requests."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from sqlite3 import Connection

@@ -5,8 +5,6 @@ The grant is an ordinary row of `grants`, which a `CREATOR` record marks. It is 
 that reason, so a change of a group, a grant or a path need not find the repositories it affects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from sqlite3 import Connection
 

@@ -1,7 +1,5 @@
 """Queries for evicting repositories from a cache (a mirrored folder). They only read."""
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.policy_kinds import MIRROR_STATE

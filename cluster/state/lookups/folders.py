@@ -4,8 +4,6 @@ move it.
 Only reads.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from sqlite3 import Connection
 

@@ -1,7 +1,5 @@
 """Queries the object ids that a repository's refs point to, or have pointed to. They only read."""
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.key_ranges import at_or_below

@@ -1,7 +1,5 @@
 """Queries the recorded transactions, purges and access changes, in log order. They only read."""
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Half-open ranges of paths and ref names, in the byte order of SQLite's indexes."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 

@@ -2,8 +2,6 @@
 them; see machine/landing.py.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Paginated queries for listing live and deleted repositories. The edge checks the rights."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterable, Sequence

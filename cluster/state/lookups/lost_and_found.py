@@ -2,8 +2,6 @@
 deny access there.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from sqlite3 import Connection

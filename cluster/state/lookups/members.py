@@ -3,8 +3,6 @@
 Functions over a connection, for the core (StateStore.read) and the edge (StateReader.read) alike.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads mirrors from the table `policies`. The edge owns the meaning of their records."""
 
-from __future__ import annotations
-
 import json
 from sqlite3 import Connection
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Queries for reads as of a past time or revision; see also `lookups/undo.py`. They only read."""
 
-from __future__ import annotations
-
 import itertools
 from sqlite3 import Connection, Cursor
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Queries the number and size of the packs of live repositories. Reads only."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Sequence

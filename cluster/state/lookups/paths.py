@@ -3,8 +3,6 @@
 They only read, and find nothing before level 7.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 They only read.
 """
 
-from __future__ import annotations
-
 import json
 from sqlite3 import Connection
 

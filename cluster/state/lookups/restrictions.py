@@ -2,8 +2,6 @@
 would gain access.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from sqlite3 import Connection

@@ -4,8 +4,6 @@
 They only read.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.undo import counter_at, log_time_ms

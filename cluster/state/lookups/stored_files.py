@@ -1,7 +1,5 @@
 """Lists the packs and LFS files that a node must store, as one sequence. Reads only."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 from sqlite3 import Connection

@@ -4,8 +4,6 @@ this state descends.
 Only reads.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.recovery import FIRST_TIMELINE

@@ -6,8 +6,6 @@ They only read.
 Their cost grows with the distance from the present, not with the repository's age.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Sequence
 from sqlite3 import Connection

@@ -6,8 +6,6 @@ The lookups only read.
 A *file* is a pack or an LFS file, named by its SHA-256. A pack's size is its `counted_bytes`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from sqlite3 import Connection

@@ -4,8 +4,6 @@ The edge decides whether the caller may make a change. Apply checks only what co
 since: that the user or the repository still exists, and that a name is still free.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ history.
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.effects import Context

@@ -33,8 +33,6 @@ Log time is max(previous, the entry's): retention and expiry use nothing else. O
 sets it back.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sqlite3
 from collections.abc import Iterable

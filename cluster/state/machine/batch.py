@@ -9,8 +9,6 @@ before them, and nothing is deferred until they are done.
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Copies the refs of a fork that takes only some of them. Pure, see apply.py."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 import sqlite3

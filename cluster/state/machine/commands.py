@@ -8,8 +8,6 @@ into a log.
 Pure: no clock, no randomness, no environment, no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from google.protobuf.message import DecodeError

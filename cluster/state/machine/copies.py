@@ -11,8 +11,6 @@ them, and a tombstone's files are kept while the deletion can be undone (pack_ta
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import sqlite3

@@ -5,8 +5,6 @@ gone, the command with the newest revision of its tombstone wins (table `buried`
 apply.py.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.groups import GROUP_DIRECTORY
 from quorepo.cluster.state.machine.access import end_grants, note_release, note_rename
 from quorepo.cluster.state.machine.actor_labels import record_label

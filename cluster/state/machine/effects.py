@@ -5,8 +5,6 @@ Pure: no clock, no randomness, no environment, no I/O beyond the connection that
 carries.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import sqlite3

@@ -8,8 +8,6 @@ These change only the state. Each node's sweep (cluster/packs/sweep.py) deletes 
 A *tombstone* is the row of a deleted repository in `repositories`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from quorepo.cluster.state.machine import expiries, landing, lfs, locks, repositories

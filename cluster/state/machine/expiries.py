@@ -4,8 +4,6 @@ Apply never deletes an expired repository by itself. The leader proposes each de
 (rpc/edge/maintenance/expiry.py), and `problem_with_expiry` checks that it is still due.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.lookups.expiries import expiries_of

@@ -5,8 +5,6 @@ key. Bytes are {"x": hex}. Table `local` is left out; everything else is replica
 goes to the end of its query, in the formats that have it. Pure, and bounded in memory.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator

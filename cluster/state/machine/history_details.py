@@ -5,8 +5,6 @@ Pure, see apply.py.
 A row's `detail` is shown in the audit log, and only this module takes it apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 

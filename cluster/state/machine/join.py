@@ -4,8 +4,6 @@ cluster.
 A token admits one replica, once. Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.membership import keep_learner

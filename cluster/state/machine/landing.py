@@ -6,8 +6,6 @@ days what each commit became, so that a second push of it is recognized. `landin
 nodes that compete for a branch. See cluster/state/DESIGN.md, "Landing". Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.effects import Context
 from quorepo.cluster.state.machine.schema.formats import WORK_FORMAT
 from quorepo.cluster.state.machine.schema.migrations import migrate

@@ -1,7 +1,5 @@
 """Applies the command that raises the cluster's feature level. Pure, see apply.py."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.schema.access import RENEWAL_LEVEL

@@ -4,8 +4,6 @@ A file lies once in its group's folder, and a row lets one repository read it. S
 moves a file. Files make no revision: `lfs_totals.counter` orders their changes instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quorepo.cluster.state.machine import repositories

@@ -4,8 +4,6 @@ The log's order decides between two users who want one path. A lock makes no rev
 finds it in the group's `access_history`. The edge refuses the pushes that a lock forbids.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine import repositories
 from quorepo.cluster.state.machine.actor_labels import record_label
 from quorepo.cluster.state.machine.commands import rejection

@@ -4,8 +4,6 @@ This record is the intention. cluster/members/membership.py turns it into the co
 of each group. Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.level import level_reached

@@ -17,8 +17,6 @@ through consolidations, so that the grace time of a prune counts from the push.
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import sqlite3

@@ -20,8 +20,6 @@ warns); an update to the value that the ref has already succeeds too.
 Pure, see apply.py. Conflicts cost one index lookup per parent and one range scan per created ref.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sqlite3
 from collections.abc import Iterator, Sequence

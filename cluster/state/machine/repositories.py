@@ -8,8 +8,6 @@ another repository.
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sqlite3
 from collections.abc import Iterable

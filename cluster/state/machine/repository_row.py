@@ -1,7 +1,5 @@
 """A row of the table `repositories`. Pure, see apply.py."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.machine.schema.special_values import UNDECIDED_FORMAT

@@ -6,8 +6,6 @@ Pure, see apply.py.
 DESIGN.md, "Setting log time back", says what becomes of each stored time.
 """
 
-from __future__ import annotations
-
 import json
 
 from quorepo.cluster.state.machine.commands import (

@@ -1,7 +1,5 @@
 """Queries the rewinds of a group: the times when an admin set log time back. Pure, see apply.py."""
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.policy_kinds import REWIND

@@ -7,8 +7,6 @@ HEAD are recorded among the ref changes, so that a prune keeps what it pointed t
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.machine import expiries, repositories

@@ -6,8 +6,6 @@ an entry of its own; see cluster/state/DESIGN.md, "Shared entries".
 Pure: no clock, no randomness, no environment, no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.internal.v1 import log_pb2

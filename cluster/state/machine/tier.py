@@ -1,7 +1,5 @@
 """Applies the commands of the cold storage tier (cluster/tier/DESIGN.md). Pure, see apply.py."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context
 from quorepo.cluster.state.machine.lookups.tier import holder_of, may_release, tier_of

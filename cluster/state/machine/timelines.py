@@ -1,7 +1,5 @@
 """Applies the command that begins a timeline, in any group. Pure, see apply.py."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine import expiries
 from quorepo.cluster.state.machine.commands import rejection
 from quorepo.cluster.state.machine.effects import Applied, Context

@@ -4,8 +4,6 @@ A *tombstone* is the row of a deleted repository in `repositories`. To *empty* i
 refs, packs and the other rows in `_TABLES`. The tombstone itself, the ref log and the audit stay.
 """
 
-from __future__ import annotations
-
 import json
 from sqlite3 import Connection
 

@@ -18,8 +18,6 @@ transaction that sets a ref or adds a pack.
 Pure, see apply.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Pure, see apply.py.
 So the large entries of several nodes cannot pile up in the log, ahead of all other requests.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.formats import RECOVERY_FORMAT

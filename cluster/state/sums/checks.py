@@ -5,8 +5,6 @@ Only reads.
 Every check raises DamagedState, and may raise sqlite3.Error. The caller holds a transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

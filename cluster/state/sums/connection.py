@@ -1,7 +1,5 @@
 """A connection to a state that checks the rows of lookups, and reports damage to the core."""
 
-from __future__ import annotations
-
 import bisect
 import logging
 import operator

@@ -1,7 +1,5 @@
 """Defines the tables that store a state's checksums, and their header row."""
 
-from __future__ import annotations
-
 import enum
 import sqlite3
 import zlib

@@ -4,8 +4,6 @@ A row is encoded as MessagePack, which keeps the types of its values. That is fa
 `quote`, which also ends a text at a NUL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -10,8 +10,6 @@ See docs/mirrors.md.
 # ruff: noqa: T201 - this program reports on standard output
 # ruff: noqa: S310 - api_url checks the scheme
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

@@ -1,7 +1,5 @@
 """`quorepo access issuer bind`, `bindings` and `unbind`: the rights of CI jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import get_args
 

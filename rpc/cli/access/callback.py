@@ -1,7 +1,5 @@
 """`quorepo access callback`: HTTP callbacks that authorize pushes and authenticate users."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

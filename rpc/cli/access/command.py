@@ -1,7 +1,5 @@
 """`quorepo access`: the command group, and its commands for grants and short-lived tokens."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`quorepo access issuer`: platforms that sign tokens themselves."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, get_args
 
 import click

@@ -1,7 +1,5 @@
 """The options and arguments of the commands on users and access."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prints the results of the commands for users and access: changes, new tokens and listings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

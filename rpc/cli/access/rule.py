@@ -1,7 +1,5 @@
 """`quorepo access rule`: rules for refs."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The options that locate a backup archive, and helpers that open it and report its errors."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

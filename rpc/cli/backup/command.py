@@ -1,7 +1,5 @@
 """`quorepo backup`: the continuous backup and its archive."""
 
-from __future__ import annotations
-
 import click
 
 from quorepo.rpc.cli.common.command_groups import LazyGroup

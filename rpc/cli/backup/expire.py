@@ -1,7 +1,5 @@
 """`quorepo backup expire`: deletes backup data that is older than the retention."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`quorepo backup list`: shows the times and the repositories that can be restored."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """`quorepo backup now`: waits until the archive has all acknowledged writes."""
 
-from __future__ import annotations
-
 import click
 from click.core import ParameterSource
 

@@ -1,7 +1,5 @@
 """`quorepo backup purge`: removes one deleted repository from the cluster and the archive."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

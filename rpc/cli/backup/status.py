@@ -1,7 +1,5 @@
 """`quorepo backup status`: shows the backup's lag and its problems."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`quorepo backup verify`: tests the backup by restoring it into a scratch folder."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

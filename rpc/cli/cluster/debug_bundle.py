@@ -3,8 +3,6 @@
 Every text passes `Scrubber` before it is written.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import json

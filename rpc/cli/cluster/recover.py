@@ -1,7 +1,5 @@
 """`quorepo cluster recover`: rebuilds a cluster that lost its majority from one stopped node."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shlex

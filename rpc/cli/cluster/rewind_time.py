@@ -1,7 +1,5 @@
 """`quorepo cluster rewind-time`: resets the Raft log's timestamps after the clocks were ahead."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

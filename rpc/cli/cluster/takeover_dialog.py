@@ -1,7 +1,5 @@
 """The options, checks and reports that `quorepo cluster recover` and `take-over` share."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import shlex

@@ -1,7 +1,5 @@
 """Chooses an archive's format by the output file's extension, as `git archive -o` does."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

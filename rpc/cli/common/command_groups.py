@@ -1,7 +1,5 @@
 """Click groups that accept aliases, suggest a command after a typo, and import commands lazily."""
 
-from __future__ import annotations
-
 import difflib
 import importlib
 import sys

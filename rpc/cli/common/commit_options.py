@@ -1,7 +1,5 @@
 """Options of the commands that make commits or bring them from another repository."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 

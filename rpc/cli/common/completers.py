@@ -4,8 +4,6 @@ A completion that needs the cluster asks it under a short deadline and stays sil
 answer: a shell must not hang or print errors at a TAB.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

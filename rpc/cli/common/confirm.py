@@ -6,8 +6,6 @@ typed, or given by --force with --cluster-name NAME. --yes never answers it. Wit
 answer is assumed.
 """
 
-from __future__ import annotations
-
 import sys
 
 import click

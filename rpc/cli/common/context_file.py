@@ -4,8 +4,6 @@ They are in `$XDG_CONFIG_HOME/quorepo/contexts.json` (mode 0600, written atomica
 names files of a token and of a CA; the token itself is never stored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import json

@@ -1,7 +1,5 @@
 """Implements `--exist-ok`, which makes a creation idempotent if the settings are the same."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from urllib.parse import urlsplit

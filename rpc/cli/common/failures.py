@@ -3,8 +3,6 @@
 Each says whether anything was changed. docs/cli.md lists the exit codes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import IO, Any

@@ -1,7 +1,5 @@
 """Small HTTP requests with a JSON answer, for logging in. They follow no redirects."""
 
-from __future__ import annotations
-
 import json
 import ssl
 from typing import Any

@@ -4,8 +4,6 @@ Dates are read by `fromisoformat` and `strptime`. A text that has two meanings i
 dateutil would guess instead, and reads `UTC+1` as an hour west of UTC.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable

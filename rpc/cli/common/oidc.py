@@ -3,8 +3,6 @@
 It checks no signature, because the cluster does.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import secrets

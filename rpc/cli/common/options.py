@@ -5,8 +5,6 @@ then the environment, then the context, then the default. A context's token goes
 that context only, unless it was named with --context.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -7,8 +7,6 @@ Ensures that foreign text cannot control a terminal: such text is printed by `sa
 passes `visible`. Raw content that the user asked for, such as a file or a patch, is not filtered.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

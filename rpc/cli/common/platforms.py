@@ -1,7 +1,5 @@
 """What the command does differently on Windows and macOS, and in a locale without UTF-8."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

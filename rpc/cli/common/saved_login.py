@@ -3,8 +3,6 @@
 git starts a process for each use, so reading a fresh token imports only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """The folder for the temporary files of a command that reads an archive or a stopped node."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -4,8 +4,6 @@ rich folds cells and measures wide characters. Importing it takes almost as long
 and it needs a millisecond for each row. So a table that needs neither is only padded here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

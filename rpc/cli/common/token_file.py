@@ -4,8 +4,6 @@ The token is on disk, as FILE.REQUEST_ID.pending, before the cluster learns its 
 name FILE once the user exists. So no failure loses a valid token, and FILE is never partial.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -1,7 +1,5 @@
 """Click types for options that take a duration or a size."""
 
-from __future__ import annotations
-
 import math
 
 import click

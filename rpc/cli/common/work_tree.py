@@ -4,8 +4,6 @@ Git stores a file with a `working-tree-encoding` in UTF-8, and `file get` and MC
 node would garble that text when it comes back, because it decodes each content as `git add` does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence

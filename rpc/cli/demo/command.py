@@ -1,7 +1,5 @@
 """`quorepo demo`: a cluster on localhost to try things with."""
 
-from __future__ import annotations
-
 import functools
 import os
 import tempfile

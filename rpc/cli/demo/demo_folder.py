@@ -11,8 +11,6 @@ The files, where D is the folder:
     D/logs/<node>.log, D/run/<node>.pid, D/demo.json
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import json

@@ -1,7 +1,5 @@
 """The instructions that the demo prints once it is ready, with commands to copy and paste."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

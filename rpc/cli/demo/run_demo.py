@@ -5,8 +5,6 @@ the nodes in order. A node that ends is reported and never started again: killin
 demo is for. A node that a user started again by hand is found by its pid file and stopped too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

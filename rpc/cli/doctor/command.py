@@ -1,7 +1,5 @@
 """`quorepo doctor`: its options, its output and its exit code."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,8 +1,6 @@
 """Checks of the data directory and its disk. They leave nothing behind and block no other
 process."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import fcntl

@@ -3,8 +3,6 @@
 The checks' numbers never change, because runbooks name them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Literal

@@ -4,8 +4,6 @@ Workers load most of them on first use, so a node starts with a broken one. Some
 because some platforms have no wheels.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -3,8 +3,6 @@
 Only reads /proc.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

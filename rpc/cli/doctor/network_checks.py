@@ -4,8 +4,6 @@ The addresses of the others come from this node's own disk, or from the configur
 a state; so everything but "do the others hear me" works on a stopped node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import email.utils

@@ -1,7 +1,5 @@
 """Runs the doctor's checks in order. A failing check does not stop the others."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 import sqlite3

@@ -1,7 +1,5 @@
 """Checks of secret files and certificates."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import stat

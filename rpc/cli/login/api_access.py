@@ -1,7 +1,5 @@
 """Chooses the gRPC endpoints that `quorepo login` saves, and verifies the token against them."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """`quorepo login`: gets a token, checks it, and saves it for the command line and for git."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

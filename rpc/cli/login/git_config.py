@@ -3,8 +3,6 @@
 They are in a file that the global configuration includes, so no setting of the user is overwritten.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

@@ -4,8 +4,6 @@ Users' git configuration names this module and its arguments, so neither may cha
 subcommand, because loading the command line would delay every fetch.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`quorepo logout`: undoes a login."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

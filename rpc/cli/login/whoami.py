@@ -1,7 +1,5 @@
 """`quorepo whoami`: shows the identity that the caller's token authenticates."""
 
-from __future__ import annotations
-
 import click
 
 from quorepo.rpc.cli.common.client import api_client

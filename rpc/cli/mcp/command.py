@@ -3,8 +3,6 @@
 It imports the optional SDK only when it runs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """The steps that all membership commands share: show the effects, confirm, wait for the change."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import time

@@ -1,7 +1,5 @@
 """`quorepo node clear-disk-error`: lets a node start again after an error of its disk. Offline."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

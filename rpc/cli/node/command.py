@@ -1,7 +1,5 @@
 """`quorepo node`: the commands that manage the cluster's nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`quorepo node export`: plain bare repositories from a stopped node's disk. Offline."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`quorepo node hold`: keeps a node from starting, on platforms that cannot stop a single node."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

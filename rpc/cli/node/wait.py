@@ -1,7 +1,5 @@
 """`quorepo node wait`: for scripts that start a node and continue once it serves."""
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`quorepo repo`: creates, lists, renames, forks and deletes repositories."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import heapq

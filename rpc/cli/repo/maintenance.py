@@ -1,7 +1,5 @@
 """`quorepo repo usage`, `optimize` and `prune`: the space that repositories take."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 It reads rows only, and no pack.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from collections.abc import Container, Mapping

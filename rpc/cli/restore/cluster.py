@@ -1,7 +1,5 @@
 """Restores a whole cluster from the backup into the data directory of a stopped node."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

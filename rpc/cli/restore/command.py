@@ -1,7 +1,5 @@
 """`quorepo restore`: its options, and the choice between the kinds of restore."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ A plan assumes that a stored object brings all that it refers to. That is false 
 and a push cannot fill the gap, because it sends only what changed refs need.
 """
 
-from __future__ import annotations
-
 from quorepo import Client, errors
 from quorepo.cluster.state.machine.lookups.pack_table import live_additions
 from quorepo.rpc.cli.common.client import split_message

@@ -1,7 +1,5 @@
 """Reads paths and grants from the running cluster, and limits access to a restored repository."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Reads one repository's current state from the running cluster, for a restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo import Client, errors

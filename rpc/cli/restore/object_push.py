@@ -1,7 +1,5 @@
 """Pushes the git objects that a repository's restored refs need and the running cluster lacks."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Sequence

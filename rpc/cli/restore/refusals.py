@@ -6,8 +6,6 @@ The node decides. So a plan is refused here only if the node's refusal is certai
 that depends on the objects, or on something that the caller may not see, is noted as not checked.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`quorepo restore --repository` and `--below`: shows the changes, asks, and restores."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

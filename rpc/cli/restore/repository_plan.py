@@ -3,8 +3,6 @@
 It changes nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from typing import Literal

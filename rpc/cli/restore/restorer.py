@@ -6,8 +6,6 @@ grants, rules and callbacks check its content. Only the push of an admin of `/` 
 from the rules that protect refs. A rollback in place is exempt only if that admin asks for it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import tempfile

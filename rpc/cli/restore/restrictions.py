@@ -4,8 +4,6 @@ It compares three places: the original at the restored moment, the original as i
 the copy. The running cluster is asked as far as the caller may list, and the backup for the rest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shlex

@@ -3,8 +3,6 @@
 Follows a path through time to find a revision, or to explain why the path was free.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from collections.abc import Iterator

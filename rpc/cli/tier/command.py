@@ -1,7 +1,5 @@
 """`quorepo tier`: cold packs in object storage."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`quorepo tier expire`, `forget` and `refill`: commands that write directly to object storage."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

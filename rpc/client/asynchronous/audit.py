@@ -1,7 +1,5 @@
 """`client.audit`: the audit log of a path's changes, refusals and reads."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
 from typing import cast

@@ -1,7 +1,5 @@
 """`client.backup`: the continuous backup."""
 
-from __future__ import annotations
-
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import from_message

@@ -4,8 +4,6 @@ It handles what all calls share: the request id, the consistency of a read, the 
 what the session learns from an answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

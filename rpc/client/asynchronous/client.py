@@ -1,7 +1,5 @@
 """`Client`, the entry point to all methods of the API."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Iterable, Sequence

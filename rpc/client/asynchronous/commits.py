@@ -1,7 +1,5 @@
 """`client.commits`: commits and the trees under them. Revisions are named as git names them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from datetime import datetime

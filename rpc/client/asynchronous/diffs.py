@@ -1,7 +1,5 @@
 """`client.diffs`: what changed between two commits."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import AsyncIterator, Iterable, Sequence

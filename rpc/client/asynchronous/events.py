@@ -1,7 +1,5 @@
 """`client.events`: streams committed changes in log order, and resumes after a failover."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,6 @@
 """`client.imports`: repositories made from a bundle or from another git server."""
 
-from __future__ import annotations
-
+import builtins
 import hashlib
 import os
 from collections.abc import AsyncIterator, Iterator
@@ -134,7 +133,7 @@ class Imports:
             if operation.state != "running":
                 raise _error_of(operation)
 
-    async def list(self) -> list[LongRunningOperation]:
+    async def list(self) -> builtins.list[LongRunningOperation]:
         """Lists the background imports of one node: the next endpoint in the round robin."""
         return [operation async for page in self.pages() for operation in page.items]
 

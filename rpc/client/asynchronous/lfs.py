@@ -1,7 +1,5 @@
 """`client.lfs`: a repository's files and locks of Git LFS."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

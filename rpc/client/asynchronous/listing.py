@@ -1,7 +1,5 @@
 """Pagination: iterates over a listing's rows, or over its pages with their tokens."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncGenerator, Callable, Iterable
 from datetime import UTC

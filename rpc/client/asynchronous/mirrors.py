@@ -1,7 +1,5 @@
 """`client.mirrors`: mirrors repositories from or to another git server (docs/mirrors.md)."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Literal

@@ -1,7 +1,5 @@
 """`client.observation`: the nodes' running requests and CPU profiles."""
 
-from __future__ import annotations
-
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.by_name import from_message
 from quorepo.rpc.client.observation_types import Activity, Cancellation

@@ -1,7 +1,5 @@
 """`client.refs`: refs read at one revision, changed by compare-and-swap."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

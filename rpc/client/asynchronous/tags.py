@@ -1,7 +1,5 @@
 """`client.tags`: annotated tags. `client.refs` lists tags and `client.operations` makes them."""
 
-from __future__ import annotations
-
 from quorepo.rpc.client import codecs, content_codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.content_types import SignedBytes, Tag

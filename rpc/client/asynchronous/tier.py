@@ -1,7 +1,5 @@
 """`client.tier`: cold packs in object storage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.rpc.client.asynchronous.calls import Calls

@@ -1,7 +1,5 @@
 """`client.transfers`: git's own protocol through the API, for applications that speak it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """`client.users`: users, their tokens and SSH keys, and groups."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

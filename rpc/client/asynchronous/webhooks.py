@@ -1,7 +1,5 @@
 """`client.webhooks`: servers that are notified of changes (docs/webhooks.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.rpc.client import codecs

@@ -5,8 +5,6 @@ It handles what all calls share: the request id, the consistency of a read, the 
 what the session learns from an answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Generator, Iterable

@@ -3,8 +3,6 @@
 It only finds the candidates. Their rights come from `may`, which the guard uses too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Iterable, Iterator

@@ -7,8 +7,6 @@ The answer is never too early. If old history was deleted, it assumes the least 
 later changes allow. It ignores groups that the user has left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from sqlite3 import Connection

@@ -1,7 +1,5 @@
 """Evaluates bindings, which map a CI token's claims to repositories, operations and refs."""
 
-from __future__ import annotations
-
 import fnmatch
 import json
 import re

@@ -4,8 +4,6 @@ This is a diagnosis, and grants no trust. A verifier cannot replace it, because 
 the root CA that its clients have.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

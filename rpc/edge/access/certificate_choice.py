@@ -2,8 +2,6 @@
 of.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from collections.abc import Iterator, Sequence

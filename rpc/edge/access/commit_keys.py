@@ -1,7 +1,5 @@
 """The keys that sign commits: the server's from its configuration, and those of the users."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Decides which credentials expire soon, writes their warning, and counts them for the alert."""
 
-from __future__ import annotations
-
 import time
 
 from quorepo.cluster.state.machine.lookups.credentials import expiring_count

@@ -4,8 +4,6 @@ The link holds a random code, which the demo writes beside its file of users. No
 configuration switches this on, and a node that other machines can reach never looks for the file.
 """
 
-from __future__ import annotations
-
 import hmac
 
 from quorepo.rpc.common.loopback import is_local_endpoint

@@ -4,8 +4,6 @@ It knows lists, the shell's braces, `**/`, and simple regular expressions. A wil
 so a translation may match more refs than the original.
 """
 
-from __future__ import annotations
-
 import re
 
 _PATTERNS_MAX = 20

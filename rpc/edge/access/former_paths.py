@@ -4,8 +4,6 @@ A former path is served in place, because git drops its credentials at a redirec
 so the calling code must show a new path only to those who may read it.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Computes a caller's role on a resource from the grants, and what that role allows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quorepo.cluster.state.lookups import callers

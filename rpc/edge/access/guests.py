@@ -4,8 +4,6 @@ A guest has no account, so no grant holds for it. The cluster's own credentials 
 (`rpc/edge/access/logins.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -3,8 +3,6 @@
 The answers are not trusted, and an error never quotes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ This node's file of users is asked first and needs no cluster. Then come the dir
 signed tokens. Only a credential that is none of these goes to callbacks.
 """
 
-from __future__ import annotations
-
 import binascii
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """The stored settings of mirrors. They belong here because a pull mirror blocks pushes."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from fnmatch import fnmatchcase

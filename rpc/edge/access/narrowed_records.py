@@ -2,8 +2,6 @@
 restore does not bring back rights that were revoked after the backup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.internal.v1.callback_pb2 import StoredCallback

@@ -1,7 +1,5 @@
 """Decides whether readers may see a repository's earlier states. The setting is a stored policy."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.lookups.access_events import MOVES, last_move_ms
 from quorepo.cluster.state.machine.lookups import access
 from quorepo.cluster.state.machine.schema.policy_kinds import PAST

@@ -3,8 +3,6 @@
 A copy of a cluster must not.
 """
 
-from __future__ import annotations
-
 import math
 import time
 

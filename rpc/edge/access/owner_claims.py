@@ -6,8 +6,6 @@ owner count there. For another issuer an unknown claim counts too, because only 
 meaning.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

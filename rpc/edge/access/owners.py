@@ -3,8 +3,6 @@
 The stored record names a user and no token, so the user may replace tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

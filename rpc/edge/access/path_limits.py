@@ -2,8 +2,6 @@
 them.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from quorepo.cluster.state.machine.lookups import access

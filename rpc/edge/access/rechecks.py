@@ -4,8 +4,6 @@ checked again.
 It only decides when an idle one is stopped. Every event is authorized again before it is sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

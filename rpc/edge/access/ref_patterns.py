@@ -1,7 +1,5 @@
 """Patterns of ref names, as rules and signed tokens write them. Pure; see docs/rules.md."""
 
-from __future__ import annotations
-
 import fnmatch
 import functools
 import re

@@ -3,8 +3,6 @@
 `rpc/edge/writes/rule_checks.py` checks changes against these rules.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterable, Iterator, Sequence

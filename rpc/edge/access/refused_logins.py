@@ -4,8 +4,6 @@ It counts the lines that it leaves out. Any client can cause any number of refus
 fill a disk that way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

@@ -1,7 +1,5 @@
 """Finds the access that a user keeps after losing a grant or a group membership."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from sqlite3 import Connection
 

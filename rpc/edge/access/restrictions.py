@@ -5,8 +5,6 @@ pushed again.
 which gains it refuses, prevents with a grant, or reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Events and logs show request ids, so an id proves nothing: the stored result's a
 learns of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Counts the existing refs that a rule's pattern matches, for the response of SetRule."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

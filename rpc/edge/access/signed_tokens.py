@@ -4,8 +4,6 @@ An issuer signs with its private key. The cluster signs its own tokens with the 
 key, and names their maker in them. It checks neither expiry nor revocation.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import hmac

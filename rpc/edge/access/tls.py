@@ -6,8 +6,6 @@ An unusable change is logged, and the previous certificate stays.
 New connections get a new certificate; open connections keep the old certificate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

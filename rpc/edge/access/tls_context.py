@@ -1,7 +1,5 @@
 """The TLS context of an HTTP server, whose certificate and client CAs change while it runs."""
 
-from __future__ import annotations
-
 import dataclasses
 import ssl
 from typing import Any

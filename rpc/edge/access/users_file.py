@@ -3,8 +3,6 @@
 Errors never repeat the file's content.
 """
 
-from __future__ import annotations
-
 import binascii
 import dataclasses
 import hashlib

@@ -4,8 +4,6 @@ A hidden ref is not there for others: not by its name, not in a list, not in a c
 HEAD. Only the API shows what only such a ref reaches, by its id, to callers who may read the past.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial

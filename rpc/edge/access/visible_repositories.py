@@ -3,8 +3,6 @@
 `Guard.may` checks each repository. This module only finds the resources to ask about.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 It never sees a credential, a push option or a URL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from typing import Any

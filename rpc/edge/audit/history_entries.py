@@ -2,8 +2,6 @@
 repository had at the time. Blocks.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 A request never waits for the disk, and never fails because of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import functools

@@ -6,8 +6,6 @@ newline: a line that a crash or a full disk tore never swallows the next. Its la
 CRC-32 of the bytes before, except in lines of releases before 0.12.0. Nothing is synced.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import heapq

@@ -4,8 +4,6 @@ The answer is not trusted, and an error never quotes it: the URL may name a serv
 cannot read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

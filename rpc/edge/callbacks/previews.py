@@ -5,8 +5,6 @@ Caches and derived files go by that id or that folder, in workers too, so nothin
 change reaches the readers of the real repository. The folder is made at the first read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A callback as the directory stores it, and which callbacks cover a resource."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.machine.lookups import access

@@ -3,8 +3,6 @@
 The caller must make apply compare the old values that were asked about.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Owns which commands may share a call, and the size of a call. Each command gets 
 call breaks, every proposer in it gets the error, as if it had called alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

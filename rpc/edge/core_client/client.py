@@ -8,8 +8,6 @@ earlier attempt of the same call broke midway, the call ends with a result or wi
 never with "not applied".
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Maps each reason for which apply rejects a command to the error that a client gets."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.commands import is_foreign, rejection
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.request_context import current_request

@@ -2,8 +2,6 @@
 interested in them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ A rename names the entry of the storage group that it follows. So it comes after
 was acknowledged before it began, and before every change that began after it was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from sqlite3 import Connection

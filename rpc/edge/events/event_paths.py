@@ -4,8 +4,6 @@ Goes by the caller's rights now, not by those at the time of the change. No even
 temporary path of an import or a restore.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

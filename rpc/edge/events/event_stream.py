@@ -1,7 +1,5 @@
 """Reads the events after a cursor, a page at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

@@ -7,8 +7,6 @@ the core counts it. A watcher that then got an older page would never be woken f
 The reads must not depend on who watches: each watcher checks its rights on the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from operator import itemgetter

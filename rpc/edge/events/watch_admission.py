@@ -3,8 +3,6 @@
 All watchers reconnect together after a restart, and one event can wake all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

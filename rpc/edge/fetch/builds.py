@@ -4,8 +4,6 @@ A front has no workers and no cached packs. So fetches use the interfaces `Build
 which a front implements by calling the edge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

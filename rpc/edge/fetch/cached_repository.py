@@ -5,8 +5,6 @@ So refs come from `Cache.refs`, and objects from the view that `Cache.prepare` r
 reason a cache offers no bundles, and shares no replies between clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads and parses the body of an upload-pack request, unless its reply is already cached."""
 
-from __future__ import annotations
-
 import dataclasses
 from functools import partial
 

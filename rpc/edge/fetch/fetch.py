@@ -6,8 +6,6 @@ Each request chooses a `StoredRepository` or a `CachedRepository` once. That obj
 refs come from, and when the request waits for the read index.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from quorepo.cluster.state.lookups.purges import last_erasure_index

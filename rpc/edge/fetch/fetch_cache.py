@@ -8,8 +8,6 @@ of a file of its own. That file is unlinked on eviction, even while a request st
 because that request has it open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

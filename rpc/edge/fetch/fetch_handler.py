@@ -7,8 +7,6 @@ listed the refs on another node, so the node waits for the read index before it 
 that it does not know.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ client's answer. A negotiation proves that a client may have its wants, so its k
 client may see. A pack's key has only what decides its objects, so it outlasts a push.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ for long, or 1 MiB for a client that keeps up. If the connection can send files,
 all but the end of a large answer.
 """
 
-from __future__ import annotations
-
 import os
 
 from quorepo.rpc.edge.fetch.fetch_cache import ResponsePack

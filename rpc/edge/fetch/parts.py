@@ -1,7 +1,5 @@
 """Defines `FetchDependencies`, the caches, services and settings that all fetch requests share."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.rpc.config.git_settings import GitSection

@@ -3,8 +3,6 @@
 Threads wait for the disk, so that a cold pack does not delay the loop's other requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@
 count, and `CachedRepository` if the path is a cache, whose refs are those of its forge.
 """
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 import time

@@ -5,8 +5,6 @@ a small fetch costs. The caller's key must cover all that the response depends o
 the client may see.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.storage.caches import BytesCache

@@ -5,8 +5,6 @@ object ids is answered from this node's state. The calls to `sources` update a m
 source, and do nothing for other repositories.
 """
 
-from __future__ import annotations
-
 from quorepo.rpc.edge.fetch.commands import Command, read_command
 from quorepo.rpc.edge.fetch.fetch_handler import FetchHandler
 from quorepo.rpc.edge.fetch.parts import FetchDependencies

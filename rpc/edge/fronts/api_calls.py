@@ -6,8 +6,6 @@ edge keeps the port, and passes each read on without decoding it. The front auth
 and audits the call, with the same wrapped handler that the edge has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -2,8 +2,6 @@
 control.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from quorepo.rpc.edge.fronts.link import Link

@@ -2,8 +2,6 @@
 pool and concurrency slots.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

@@ -2,8 +2,6 @@
 collects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

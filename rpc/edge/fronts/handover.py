@@ -3,8 +3,6 @@
 A front publishes its load in shared memory, so that the edge chooses one without being woken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

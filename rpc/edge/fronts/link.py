@@ -4,8 +4,6 @@ A call runs in the other process as if in its caller's task. It uses the caller'
 phases and CPU time go to the caller's request, and a cancel reaches it. Nothing is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

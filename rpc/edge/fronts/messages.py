@@ -1,7 +1,5 @@
 """The calls between the edge and its fronts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Literal
 

@@ -3,8 +3,6 @@
 Without a front that answers and can relay, the edge serves a connection itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ byte of the client, so no client can forge one. The front frames each body itsel
 a request twice. aiohttp's client is not used: it would cost a small push more than all the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

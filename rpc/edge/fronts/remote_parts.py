@@ -2,8 +2,6 @@
 worker pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

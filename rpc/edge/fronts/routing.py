@@ -4,8 +4,6 @@ A front serves a read if it knows the repository and the caller by itself. In an
 so the edge alone asks other servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """A front's HTTP and SSH servers, which get their connections from the edge and stop with it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import socket

@@ -4,8 +4,6 @@ It assigns each request its id, and decides which requests may be cancelled. It 
 permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Iterable, Mapping

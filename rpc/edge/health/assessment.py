@@ -6,8 +6,6 @@ cluster page, /readyz, the metrics and so the alerts all come from here, so that
 Owns the verdict; the modules that it imports have the rules for each subject.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The health problems of certificates and TLS handshakes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 

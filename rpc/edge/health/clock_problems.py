@@ -1,7 +1,5 @@
 """The health problems of clocks and of the log time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 

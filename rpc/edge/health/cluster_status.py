@@ -6,8 +6,6 @@ clients, through the same health check that a load balancer uses. Each call has 
 deadline: a node that does not answer is shown as not reachable. Must not assess the status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

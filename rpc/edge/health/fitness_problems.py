@@ -4,8 +4,6 @@ cluster/members/fitness.py decides whether a node is unfit.
 Signs that have their own kind of problem, such as a full disk, are left to those rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from quorepo.cluster.members.fitness import Sign

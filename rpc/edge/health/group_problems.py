@@ -1,8 +1,6 @@
 """The health problems of Raft groups: majorities, leaders and lag, and what the
 next failure costs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 

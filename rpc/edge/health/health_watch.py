@@ -4,8 +4,6 @@ The result feeds the node's metrics, its log and the cluster page, and decides w
 because its own clock is off. The rules are in `assessment.py`.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """The health problems of broken network links between nodes. Must not count votes."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 This runs in a thread, not as a background job, because a blocked loop cannot inspect itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The health problems of members: their roles, disks, versions and leases. Must not count votes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ Each edge reports to its core, and the cores exchange the reports with their sta
 file of users stays among the nodes, because a client could test guessed tokens against it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

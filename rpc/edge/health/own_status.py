@@ -1,7 +1,5 @@
 """This node's own status: the core's part, and the edge's load. Must not ask another edge."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Defines `Problem`, the result of the health checks, and which nodes count as members for them."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal, NewType
 

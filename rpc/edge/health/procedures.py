@@ -5,8 +5,6 @@ tests/support/nodes/follower.py does so. A sentence is one alternative, and semi
 actions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.cluster.node_phase import NodePhase

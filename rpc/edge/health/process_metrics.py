@@ -6,8 +6,6 @@ them from /proc, of itself and of the others: so no name is declared twice behin
 a core that hangs is shown too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -3,8 +3,6 @@
 storage/processes/sampler.py describes the other side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -10,8 +10,6 @@ A node that has served before may still lack a pack that is arriving. One that h
 not, because a rolling restart stops the next node once this one is ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """What one node serves to git clients now, for health and /readyz. Must not assess the cluster."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.members.fitness import Sign

@@ -1,7 +1,5 @@
 """The health problems of settings, users and integrations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from quorepo.cluster.problem_kinds import Kind

@@ -6,8 +6,6 @@ Advice for one bad node assumes a sound majority, and would then destroy data or
 shared cause comes first, with one step for the whole cluster.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 

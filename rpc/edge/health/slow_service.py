@@ -5,8 +5,6 @@ If all nodes are equally slow, as on overloaded shared storage, each fails the p
 timeout, although clients wait much longer. A balancer would then be left without any node.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.members.fitness import MINOR, TRANSIENT, Sign, own_signs

@@ -1,7 +1,5 @@
 """Finds slow and unstable links, lagging nodes and misplaced leaders in a status."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -2,8 +2,6 @@
 reports. Pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from sqlite3 import Connection
 

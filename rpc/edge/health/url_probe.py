@@ -5,8 +5,6 @@ Owns the request, and the record that the URL has ever answered. Must not affect
 balancer that dropped the node because of a failed probe would keep that probe failing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import datetime

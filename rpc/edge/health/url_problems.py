@@ -1,7 +1,5 @@
 """The health problems of the nodes' advertised URLs."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

@@ -1,7 +1,5 @@
 """Builds the URLs at which an HTTP client reaches this cluster, also through a proxy."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """The header `Range` of a download, and `Content-Range` of its answer."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 

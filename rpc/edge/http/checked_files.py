@@ -6,8 +6,6 @@ not the copy on disk, so later damage, a merge of packs or a load from the tier 
 wrong. What a client has received is therefore always right, and it can resume on any node.
 """
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ See "Remote import paths" in `go help importpath`. A caller that may not read ge
 whether or not a repository exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import html
 

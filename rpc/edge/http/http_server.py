@@ -3,8 +3,6 @@
 Its middleware logs each git request, and turns an unhandled error into a response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

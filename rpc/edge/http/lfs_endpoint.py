@@ -3,8 +3,6 @@
 The requests go to `PATH.git/info/lfs/`, and follow git-lfs's docs/api.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Serves the locking API of Git LFS (docs/api/locking.md of git-lfs)."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from aiohttp import web

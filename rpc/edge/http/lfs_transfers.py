@@ -4,8 +4,6 @@ See docs/api/batch.md and basic-transfers.md of git-lfs. No response has a `veri
 an upload is acknowledged only after it is verified and stored on a majority.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

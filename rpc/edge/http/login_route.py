@@ -3,8 +3,6 @@
 The caller has no credential yet, so the answer must not name other issuers, or any binding.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -1,7 +1,5 @@
 """Serves /readyz, the readiness check for load balancers, on the git port and the metrics port."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from quorepo.rpc.edge.health.readiness import Readiness

@@ -5,8 +5,6 @@ a thread writes them, which may wait for the disk. Packs were read ahead, and th
 them: a thread would wait for the interpreter twice for each frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -6,8 +6,6 @@ Status codes matter: git shows the text of a 4xx or 5xx response to its first GE
 text of a failed POST. So a POST gets 200 and an error in git's protocol wherever possible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

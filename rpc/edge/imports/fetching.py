@@ -3,8 +3,6 @@
 It sends the process its requests, limits its time, and converts its failures into our errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 A review server can have millions of them, so the search is bounded, and never fails the import.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ id. The node tracks the operation in memory. After a restart, and on every other
 result in the log still says whether it succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ A worker packs the refs' history as for a clone. From there on the fork is an im
 (`rpc/edge/writes/new_repositories.py`): verified, checked by the gate, and visible only when whole.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

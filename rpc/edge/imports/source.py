@@ -6,8 +6,6 @@ source_messages.py has its requests and reports. What the server sends is not tr
 this process is limited, and the pack is verified elsewhere, like that of a push.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import resource

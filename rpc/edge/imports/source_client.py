@@ -4,8 +4,6 @@ Imports and mirrors run it in their memory-limited process, and caches in thread
 The server is not trusted: each answer is bounded, and a pack is verified elsewhere.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

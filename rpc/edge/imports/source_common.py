@@ -1,7 +1,5 @@
 """Provides HTTP connections, errors and retries for git and LFS requests to other servers."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import dataclasses

@@ -8,8 +8,6 @@ As in git-lfs, a batch goes in rounds: each asks for new links to the files that
 A download continues where it was cut. An upload counts only if the server confirms it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

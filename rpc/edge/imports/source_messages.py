@@ -7,8 +7,6 @@ They are framed and encoded as a worker's messages are (storage/workers/job_fram
 receiver validates each against the type that it expects. All ids are raw bytes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 It runs in the child process of `source.py`. The caller chooses the refs and builds the pack.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import os

@@ -6,8 +6,6 @@ the source cannot take a file between the two, and the gate checks the pointers 
 Readers could download a stored file, so the rules are asked before the first file is copied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable

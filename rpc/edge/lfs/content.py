@@ -1,7 +1,5 @@
 """Identifies an LFS file, and reads it from this node's disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The address of a repository's LFS API."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 

@@ -3,8 +3,6 @@
 Owns rights, the form of a path, and paging. A lock holds in all branches, so no method takes a ref.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Finds the LFS files that a repository's history points to and the repository lacks."""
 
-from __future__ import annotations
-
 from quorepo.cluster.state.machine.lookups.lfs import lfs_files_among
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

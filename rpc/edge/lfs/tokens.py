@@ -6,8 +6,6 @@ with that credential and never allows more. Its expiry counts only when a reques
 transfer of hours is not cut off. Only the LFS endpoints accept its scheme.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Bounds and counts the LFS transfers of a node. They share no slot with pushes or fetches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ A busy repository doubles in size again and again, and each time a repack would 
 objects. One search after the last push does the same work once. Must not read a clock or the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

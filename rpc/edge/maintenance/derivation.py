@@ -15,8 +15,6 @@ The small packs of a busy repository are merged within seconds, so they wait unt
 stopped. Its large packs are looked at once a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ have too many packs. A slow round over all repositories finds the rest: those th
 packs before this process started, and those whose prune is due by time alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

@@ -4,8 +4,6 @@ This node's clock only decides when to propose a deletion. Apply refuses it with
 expiry has changed since, or has not come in log time. A repository that a rule protects is skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

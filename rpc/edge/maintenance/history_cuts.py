@@ -4,8 +4,6 @@ Live repositories keep their objects and refs. A cut runs on demand (`cluster cu
 regularly if storage.history_retention_s is set. Apply keeps what prunes and retries still need.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Keeps optional work, such as the search for deltas, from slowing pushes down."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -6,8 +6,6 @@ process, because the edge's workers are there for clients. A long run takes its 
 merges leave those alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ few they are, so that those copies become deltas. A single pack is also rewritte
 (storage/maintenance/islands.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Other merges wait for more packs, which a full repository cannot get. See rpc/ed
 limits and quotas".
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import dataclasses

@@ -1,7 +1,5 @@
 """Converts nodes, replicas and membership changes to the messages of quorepo.v1."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from quorepo.cluster.members.fitness import TRANSIENT, Fitness, own_signs

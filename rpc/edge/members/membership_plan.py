@@ -5,8 +5,6 @@ that carries the step out checks again (cluster/members/membership_steps.py): a 
 the present moment.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 

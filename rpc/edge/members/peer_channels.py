@@ -4,8 +4,6 @@ them.
 Owns how they are trusted, and when a caller's token may travel on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Turns a node's reports of damage into health problems, with the operator's next step."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Decides whether a mirror may run now, and with which user's rights."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shlex

@@ -1,7 +1,5 @@
 """Serves the readers of a cache: the forge's refs, and only objects that the forge would send."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Keeps this node's copy of all mirrors current, by reading only those that have changed."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterable

@@ -8,8 +8,6 @@ Eviction first marks that state by compare-and-swap, so either a reader or the e
 then deletes the repository. Any node that finds the mark finishes that. DESIGN.md has the details.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

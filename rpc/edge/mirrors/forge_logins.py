@@ -3,8 +3,6 @@
 DESIGN.md has the threats.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

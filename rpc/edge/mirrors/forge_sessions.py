@@ -3,8 +3,6 @@
 Times come from this node's monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

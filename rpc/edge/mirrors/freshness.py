@@ -4,8 +4,6 @@ A node asks through the log, as `quorepo mirror sync` does. Its readers share on
 leader answers the requests of all nodes with one run. Ages come from this node's monotonic clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ The client has seen our capabilities, and the forge may lack some of them or spe
 the request is encoded again for the forge, and the answer for the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ getting 401 is sent only now and then. Some servers also answer 401 for a single
 mirrors that worked at their last request are paused only by the refusals of such mirrors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Defines a mirror's settings and replicated status, and the result of one run."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import hashlib

@@ -5,8 +5,6 @@ Only the forge can distinguish a new job's token from a bad one. So a flood is t
 blocked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -2,8 +2,6 @@
 and schedules their retries.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import time

@@ -4,8 +4,6 @@ The leader of the storage group runs all mirrors. Its schedule is in memory: a n
 every push mirror immediately, and spreads the pull mirrors over some minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -4,8 +4,6 @@ LFS files go first, then objects and refs. The child process of `imports/source.
 remote.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 

@@ -4,8 +4,6 @@ A pointer may arrive without its file, as after an import. Later runs push nothi
 so the mirror's state says whether the whole history must be searched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

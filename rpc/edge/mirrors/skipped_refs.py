@@ -1,7 +1,5 @@
 """Reports to a mirrored folder's clients which refs a mirror's last run failed to update."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -3,8 +3,6 @@
 No server announces its limit, so each run learns it from refusals.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Awaitable

@@ -4,8 +4,6 @@ The history has one row for each log entry, so the other half gets its own entry
 raises a role or weakens a rule, and never touches a folder above that half.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from quorepo.cluster.state.machine.commands import ROLES

@@ -13,8 +13,6 @@ Each round computes its steps from the state, so any node continues a move that 
 Apply refuses a step that belongs to another stage (cluster/state/machine/lookups/folder_moves.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -4,8 +4,6 @@ loses by its creation or deletion. `review.py` covers the changes of its path.
 They are named only to those who may list them: the admins of their paths.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.machine.lookups import access

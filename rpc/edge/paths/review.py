@@ -6,8 +6,6 @@ the parent folders that it leaves and enters, and with the bindings that name pa
 guards against accidents: whoever may make the change may also accept its effects.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ Each change is an ordinary command, so the history, the audit and a restore trea
 admin's.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections.abc import Iterable, Iterator, MutableSequence

@@ -1,7 +1,5 @@
 """Encodes git's ref advertisement: a repository's refs and this server's capabilities."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Selects the content of a tar or zip archive, for the API and for `git archive --remote`."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Sequence

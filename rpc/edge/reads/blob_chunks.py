@@ -4,8 +4,6 @@ A small object is read whole. A large one is inflated as it is sent, unless it i
 That needs its whole base in memory, so a worker writes it to a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncGenerator
 

@@ -3,8 +3,6 @@
 `rpc/edge/reads/DESIGN.md` says which requests need a confirmation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

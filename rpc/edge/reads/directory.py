@@ -3,8 +3,6 @@
 Lookups run on the event loop and are remembered until the directory changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ has a reference count, so a deletion never searches for its other holders. The c
 replicated, because paths and files lie in different groups.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import weakref
 from collections.abc import Collection, Iterable, Mapping

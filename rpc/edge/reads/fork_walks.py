@@ -1,7 +1,5 @@
 """Runs the long walks through a fork's history in a worker (`rpc/edge/reads/forks.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -6,8 +6,6 @@ This process does the short walks, and caches the results of the long ones that 
 `storage/git/tables/fork_reach.py` has the walk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

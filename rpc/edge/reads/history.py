@@ -7,8 +7,6 @@ needs more is asked again in a worker process, so nothing holds up this process.
 written to a file, so a slow client holds a file and not a worker; the client's leaving ends both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

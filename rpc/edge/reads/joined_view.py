@@ -5,8 +5,6 @@ The refs are the target's. The empty revision names the source's revision (`read
 does not check who may read the source.
 """
 
-from __future__ import annotations
-
 from quorepo.rpc.edge.reads.repository_view import Foreign, RepositoryView
 from quorepo.storage.git.protocol.advertise import RefsView
 from quorepo.storage.packs.pack_set import PackSet

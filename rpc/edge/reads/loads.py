@@ -7,8 +7,6 @@ that opens packs thus loads or pins them. A pin is a lease from the core: it exp
 renewed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@ reads of one repository take turns. Its read of another repository may use the s
 only until another user needs a thread. That read is then preempted, and starts again later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from quorepo.rpc.edge.request.request_context import current_request, user_served

@@ -5,8 +5,6 @@ It changes the process's own copy of `[git]` and `[storage]` in place. So a part
 keys when it uses them, and not when it is built.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 It refuses a moment whose history is incomplete. Its calls block.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from sqlite3 import Connection

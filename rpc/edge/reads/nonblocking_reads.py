@@ -6,8 +6,6 @@ matter of microseconds (`cluster/state/changes.py`, and where something did chan
 call.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from sqlite3 import Connection

@@ -4,8 +4,6 @@ Everything here reads packs and blocks: call it off the event loop. storage/hist
 resolves the names of commits.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from dulwich.errors import ObjectFormatException

@@ -4,8 +4,6 @@ packs when disk space is low (cluster/packs/merged_packs.py).
 With a tier, the leases of loads.py do that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from quorepo.cluster.groups import GROUP_STORAGE

@@ -3,8 +3,6 @@
 A view of the past has the refs of then and the packs of today.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

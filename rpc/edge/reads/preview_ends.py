@@ -4,8 +4,6 @@ which a callback lists its new commits.
 Each stands for many commits, so a page token does not hold them: a preview never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

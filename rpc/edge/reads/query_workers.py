@@ -7,8 +7,6 @@ expressions, cannot take all capacity. Callers without a credential get a small 
 workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Final, Protocol

@@ -5,8 +5,6 @@ first waits for a read index (cluster/raft/read_index.py). A view belongs to one
 changes, so requests share views through a cache, which also has the peeled values of tags.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Lists a repository's reflog, newest first, and finds the updates that were forced."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 from sqlite3 import Connection

@@ -5,8 +5,6 @@ Building a table reads every ref once; after that each revision costs what it ch
 that has just started too.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections.abc import Collection, Iterable, Mapping

@@ -6,8 +6,6 @@ A view is read in one SQLite transaction that is closed before anything is strea
 the packs that exist at its revision, so what lies in a folder decides nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from collections.abc import Callable, Mapping, Sequence, Set

@@ -2,8 +2,6 @@
 that may be lost at any time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from pathlib import Path

@@ -2,8 +2,6 @@
 `mirrors/freshness.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection
 from typing import Literal, Protocol
 

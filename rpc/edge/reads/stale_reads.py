@@ -11,8 +11,6 @@ A learner asks for a read index every second, and its age counts from the last o
 The time of its last entry would make an idle cluster look old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads this node's SQLite states in threads, and waits for the read index before a read."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Mapping

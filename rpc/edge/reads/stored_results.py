@@ -4,8 +4,6 @@ a retry gets the same answer.
 This is the edge's only reader of them.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from sqlite3 import Connection

@@ -2,8 +2,6 @@
 edge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

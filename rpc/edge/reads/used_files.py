@@ -5,8 +5,6 @@ Indexes and derived files can go bad while they are mapped. A request only notes
 client can cause more hashing than the budgets allow. Each edge and each front has its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

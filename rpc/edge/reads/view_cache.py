@@ -1,7 +1,5 @@
 """Caches the newest view of each recently read repository, and tracks their open packs."""
 
-from __future__ import annotations
-
 import collections
 import threading
 from collections.abc import Set

@@ -11,8 +11,6 @@ split in different ways (the tag `v1`, the branch `v1/fix`) is refused, for any 
 one ref pose as a folder of the other. A full ref name is never ambiguous.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Awaitable, Callable, Iterator

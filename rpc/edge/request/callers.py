@@ -4,8 +4,6 @@ The node's own work is not authorized, so it must be declared: with `as_node`, `
 `Origin.of_node`. A task that has no caller fails when it opens a repository or makes a command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finds a client's address behind proxies. The address grants no right."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence

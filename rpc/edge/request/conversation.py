@@ -4,8 +4,6 @@ Only the first two requests of a connection are linked, because a later pair may
 commands or, behind a proxy, to different clients.
 """
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """Decides which error a request reports when this node's SQLite state is damaged."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Handles unexpected and fatal errors for every protocol."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

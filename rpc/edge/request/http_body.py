@@ -4,8 +4,6 @@ aiohttp inflates nothing for us: a front relays bodies unchanged, and some versi
 inflate without a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import AsyncIterator

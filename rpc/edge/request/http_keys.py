@@ -1,7 +1,5 @@
 """The keys under which handlers store per-request values in aiohttp's request object."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

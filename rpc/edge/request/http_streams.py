@@ -4,8 +4,6 @@ A stream is an answer without a length. Git's protocol and Connect's envelopes m
 and need none of this.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -5,8 +5,6 @@ One thread on each node applies all entries, and every read waits for the entrie
 expensive entries must wait here, and not in the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

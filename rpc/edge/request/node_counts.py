@@ -5,8 +5,6 @@ row and reads the sum of all rows, so no process that hangs or dies can hold a l
 processes that check a limit in the same microsecond can each exceed it by one.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import mmap

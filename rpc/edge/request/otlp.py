@@ -4,8 +4,6 @@ The SDK reads the `OTEL_*` variables. Its thread sends the spans from a bounded 
 waits for the receiver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

@@ -4,8 +4,6 @@ At any moment a request is in exactly one phase, the innermost that is open, so 
 the whole time. docs/troubleshooting.md lists their names.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable, Sequence
 from time import perf_counter

@@ -2,8 +2,6 @@
 slot until it is read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -9,8 +9,6 @@ Part of it comes from clients and stays text (`storage/processes/logs.py` quotes
 never get here: no credential, no value of a push option, no URL of an import.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import dataclasses

@@ -1,7 +1,5 @@
 """Writes the response to a git request, with progress and keepalives while the work continues."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

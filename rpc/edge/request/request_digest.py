@@ -10,8 +10,6 @@ A stream has no `whole` before its end. The *short form* has only `exact`, and s
 whose three digests are equal. We store the long form, but older results may have the short one.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 _EXACT_BYTES = 16

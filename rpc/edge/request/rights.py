@@ -5,8 +5,6 @@ A *scope* is what a grant or a rule is attached to: `/`, a path with a slash at 
 repository id. A *resource* is what a request touches; it lies in several scopes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import re

@@ -4,8 +4,6 @@ A request takes a *slot* before it starts its work, and holds it until that work
 divided by user, so that one user's load cannot shut out the others (docs/sizing.md, "Fair use").
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

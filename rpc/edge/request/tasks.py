@@ -1,7 +1,5 @@
 """Runs tasks that must finish even if their client disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine

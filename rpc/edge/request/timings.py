@@ -1,7 +1,5 @@
 """Reports a request's time by phase: in the log if it was slow, in a trace, and to a pusher."""
 
-from __future__ import annotations
-
 import logging
 import time
 

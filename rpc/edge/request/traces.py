@@ -3,8 +3,6 @@
 OpenTelemetry is an extra of the package, so only `otlp.py` imports it, and only on demand.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Limits are checked as the bytes arrive, so a client cannot fill the memory or th
 Nothing here is verified yet: a worker takes the upload over for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

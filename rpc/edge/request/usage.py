@@ -1,7 +1,5 @@
 """Tracks the recent requests, CPU time and traffic of each repository and each user."""
 
-from __future__ import annotations
-
 import dataclasses
 import heapq
 import time

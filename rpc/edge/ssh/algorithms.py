@@ -4,8 +4,6 @@ The client chooses among them, so the server avoids a slow one only by not offer
 may depend on any of them, so the defaults are tied to the cluster's founding, as its host keys are.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from typing import NamedTuple

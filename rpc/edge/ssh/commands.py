@@ -1,7 +1,5 @@
 """Runs the command of an SSH session, and logs its outcome."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

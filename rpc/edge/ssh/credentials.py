@@ -3,8 +3,6 @@
 All nodes share their host keys, so a client that reaches another node sees the same host.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping, Sequence
 

@@ -7,8 +7,6 @@ when a tool copies only the PEM block, so the mark is also in its certificate. A
 0.9.0 made lacks it, and must stay as it is; then each node keeps a note beside its own certificate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

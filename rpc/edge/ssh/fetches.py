@@ -5,8 +5,6 @@ module repeats them, and drops from each answer what the client already got (upl
 `stateless_rpc`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from quorepo.rpc.common.git_over_ssh import DONE

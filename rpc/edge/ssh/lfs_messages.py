@@ -4,8 +4,6 @@ Each has a first line and arguments, then maybe a delimiter and a body, then a f
 (docs/proposals/ssh_adapter.md of git-lfs).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

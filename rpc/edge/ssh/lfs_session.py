@@ -4,8 +4,6 @@ The first carries files and locks itself. The second only sends git-lfs to HTTP 
 token. A session may last for hours, so each of its requests gets its own context, as over HTTP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

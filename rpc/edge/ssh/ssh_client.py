@@ -1,7 +1,5 @@
 """Adapts an SSH session's byte streams to `Incoming` and `Reply`, one request at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol

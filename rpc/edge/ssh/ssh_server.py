@@ -3,8 +3,6 @@
 Only the commands of git and git-lfs are served: no shell, no files, no forwarding.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 Errors are sent in an `ERR` packet, which git shows as `remote error: …`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

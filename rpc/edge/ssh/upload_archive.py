@@ -4,8 +4,6 @@ Options and framing follow git's builtin/upload-archive.c and builtin/archive.c.
 server by default, it accepts refs but no other commits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What all pages have in common: their headers and their static files."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from quorepo.rpc.edge.web.page import Page

@@ -4,8 +4,6 @@ It works on lines that are already HTML, and only adds tags between their words.
 stay, and the escaping has seen each invisible character together with its neighbours.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """The page `/-/cluster`. It shows the node's own last check, so a visitor causes no new one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -4,8 +4,6 @@ a time axis.
 Must not assess health: the texts come from `health/assessment.py`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

@@ -4,8 +4,6 @@ A note is a file that is named after its commit. In a large tree, git moves the 
 of digits into folders, and it shows the files of all depths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Its text may be huge, malformed or in any encoding.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

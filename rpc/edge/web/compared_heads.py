@@ -5,8 +5,6 @@ The visitor must be allowed to read that repository, and gets only what a fetch 
 as with the API's `foreign`. The guard answers alike for a hidden and for a missing repository.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import NamedTuple

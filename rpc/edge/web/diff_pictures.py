@@ -1,7 +1,5 @@
 """Finds the old and the new version of each picture on a page of a diff."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from quorepo.rpc.edge.lfs.files import LfsFiles

@@ -1,7 +1,5 @@
 """The lines of a diff as rows of a table. A template would take five times as long."""
 
-from __future__ import annotations
-
 import re
 
 from markupsafe import Markup

@@ -4,8 +4,6 @@ An answer begins only when its first bytes are there, so most errors get their o
 later error the connection is reset, so that no client takes a part for the whole.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

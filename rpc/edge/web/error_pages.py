@@ -4,8 +4,6 @@ The steps depend only on the URL, the error and the visitor's rights in a reposi
 read. So a hidden repository or commit gets the same page as a missing one.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """The page of a file, and its blame."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 

@@ -2,8 +2,6 @@
 truncated.
 """
 
-from __future__ import annotations
-
 import bisect
 import codecs
 import dataclasses

@@ -1,7 +1,5 @@
 """The front page of a repository, and the page of a folder."""
 
-from __future__ import annotations
-
 import dataclasses
 import posixpath
 from typing import Any, NamedTuple

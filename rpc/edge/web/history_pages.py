@@ -1,7 +1,5 @@
 """The pages of commits: the history, one commit, and the comparison of two commits."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable

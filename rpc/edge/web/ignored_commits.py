@@ -1,7 +1,5 @@
 """Reads `.git-blame-ignore-revs`, which lists the commits that the blame page skips."""
 
-from __future__ import annotations
-
 import codecs
 import re
 

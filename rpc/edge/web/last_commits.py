@@ -4,8 +4,6 @@ web page.
 A search that ran out of time continues with the next request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quorepo.rpc.edge.memory_caches import MemoryCaches

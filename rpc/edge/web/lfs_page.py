@@ -3,8 +3,6 @@
 The files come from the commit's pointers, so the page shows no file that a fetch would not give.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from aiohttp import web

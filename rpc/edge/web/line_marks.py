@@ -4,8 +4,6 @@ The lines are in the query (`?lines=2-4`), because a server never sees a URL's f
 not pass it on. The fragment (`#L2`) only scrolls.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import re

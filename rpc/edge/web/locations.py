@@ -1,7 +1,5 @@
 """Resolves the `REV/PATH` of a URL to a tree entry of a commit that the visitor may see."""
 
-from __future__ import annotations
-
 import dataclasses
 import posixpath
 import re

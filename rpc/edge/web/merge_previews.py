@@ -4,8 +4,6 @@ Nothing is stored or cached. The merge reads only the two commits and their ance
 reveals nothing new to a visitor who may read both.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from typing import NamedTuple

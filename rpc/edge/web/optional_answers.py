@@ -2,8 +2,6 @@
 merges, so that the page still renders if they fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Lists the branches and tags for a web page's ref selector."""
 
-from __future__ import annotations
-
 import itertools
 import re
 

@@ -1,7 +1,5 @@
 """The pages of refs: branches, tags and the ref log."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Loads the templates and the static files from the package."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`/` and `/team/`: the repositories that the visitor may read, in the order of their paths."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from quorepo.rpc.edge.access.former_paths import served_resource

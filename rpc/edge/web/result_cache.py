@@ -4,8 +4,6 @@ stale.
 A page reads this cache only after it has checked that the visitor may see the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from quorepo.rpc.edge.memory_caches import MemoryCaches

@@ -1,7 +1,5 @@
 """The page that searches the contents or the names of the files of one commit."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any, NamedTuple
 

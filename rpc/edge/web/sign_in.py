@@ -1,7 +1,5 @@
 """`/-/sign-in` and `/-/sign-out`: the only forms that are posted."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Container

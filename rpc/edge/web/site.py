@@ -2,8 +2,6 @@
 context.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """Where a browser finds the repositories that `.gitmodules` names."""
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """The filters of the templates: names, ids, sizes and times as people read them."""
 
-from __future__ import annotations
-
 import datetime
 import time
 

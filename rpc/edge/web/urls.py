@@ -1,7 +1,5 @@
 """The URLs of pages, below the sub-path of `advertise.public_url`."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, urlencode, urlsplit
 
 from aiohttp import web

@@ -2,8 +2,6 @@
 saved for all idle webhooks together (the *checkpoint*).
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.recovery import group_cut

@@ -2,8 +2,6 @@
 at that time.
 """
 
-from __future__ import annotations
-
 import contextlib
 from contextlib import AbstractContextManager
 

@@ -4,8 +4,6 @@ group.
 See rpc/edge/webhooks/DESIGN.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

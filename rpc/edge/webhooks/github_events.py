@@ -3,8 +3,6 @@
 The ids of users and the times of a repository are omitted: receivers want integers there.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The permission to send webhooks, which expires unless the node's leadership is confirmed."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

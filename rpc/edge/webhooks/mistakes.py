@@ -1,8 +1,6 @@
 """Warns of likely mistakes in a new webhook, which would make it miss events or
 send useless ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ parallel across repositories.
 The outbox holds only a part of a long backlog. The rest stays in the history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -2,8 +2,6 @@
 webhook's deliveries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import AsyncGenerator, Iterator

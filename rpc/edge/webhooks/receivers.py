@@ -1,7 +1,5 @@
 """Limits concurrent requests to each webhook receiver, and adapts the limit to their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

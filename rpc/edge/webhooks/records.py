@@ -1,7 +1,5 @@
 """Reads webhooks and their saved delivery states from the directory's database."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Container

@@ -2,8 +2,6 @@
 repository and parent folders.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

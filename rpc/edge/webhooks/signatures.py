@@ -1,7 +1,5 @@
 """The headers of a webhook's request: GitHub's, and those of Standard Webhooks."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 

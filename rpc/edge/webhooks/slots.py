@@ -1,7 +1,5 @@
 """Limits concurrent webhook deliveries, so that slow receivers leave capacity for all others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -8,8 +8,6 @@ Retries have a smaller window inside it, and their failures shrink only that one
 always fail do not slow down the others.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import NamedTuple

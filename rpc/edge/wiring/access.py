@@ -1,7 +1,5 @@
 """Builds the components that authorize and audit requests, for the edge and for each front."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -1,7 +1,5 @@
 """Builds the API's read services and its table of handlers, for the edge and for each front."""
 
-from __future__ import annotations
-
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.retries import Retries
 from quorepo.rpc.edge.grpc.calls.interceptor import Methods

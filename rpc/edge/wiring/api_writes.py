@@ -1,7 +1,5 @@
 """Builds the API's handlers that change refs and repositories. Only the edge has them."""
 
-from __future__ import annotations
-
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.grpc.services.operations.merge_calls import MergeCalls
 from quorepo.rpc.edge.grpc.services.operations.operation_service import OperationService

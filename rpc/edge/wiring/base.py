@@ -1,7 +1,5 @@
 """Builds the basic components of a serving process, and its read access to the node's replica."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Builds the components that decide whether a write is allowed. Only the edge has them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -1,7 +1,5 @@
 """Assembles an edge from its components, and starts and stops it."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Builds the edge's clients of callbacks and token issuers, and the authenticator using them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -1,7 +1,5 @@
 """Assembles a front from the edge's components for reads, with proxies to the edge for the rest."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING

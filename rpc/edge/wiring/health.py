@@ -1,7 +1,5 @@
 """Builds the components that report the status of the node and the cluster, and the gauges."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

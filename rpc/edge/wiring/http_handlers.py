@@ -1,7 +1,5 @@
 """Builds the HTTP handlers of git and Git LFS, for the edge and for each front."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -1,7 +1,5 @@
 """Builds the web pages, for the edge and for each front."""
 
-from __future__ import annotations
-
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.demo_link import DemoLink
 from quorepo.rpc.edge.request.read_slots import ReadSlots

@@ -1,7 +1,5 @@
 """Builds the edge's worker processes, and the slots that limit the node's concurrent requests."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -1,7 +1,5 @@
 """Builds the SSH server and the handlers of its commands, for the edge and for each front."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from quorepo.rpc.config.node_config import NodeConfig

@@ -4,8 +4,6 @@ Two refs are *rivals* if one name can mean both, such as `main` for a branch and
 API then take the first in the order of gitrevisions(7), and `git push` may refuse the name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from quorepo.rpc.edge.access.ref_rules import RefRule

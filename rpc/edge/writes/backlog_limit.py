@@ -2,8 +2,6 @@
 cluster/tier/DESIGN.md).
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.groups import GROUP_STORAGE

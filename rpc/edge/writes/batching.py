@@ -4,8 +4,6 @@ Under each key one batch is under way, and all callers that arrive meanwhile for
 timer collects them, so a lone caller does not wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import dataclasses

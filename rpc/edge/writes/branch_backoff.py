@@ -7,8 +7,6 @@ so after a pause that was too short the next pause is four times as long. It kee
 of the time in any case, because the losers may have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

@@ -5,8 +5,6 @@ simultaneous writers would lose. So writers queue, and hold no worker and no slo
 Two simultaneous turns are harmless: they only cost one writer another attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

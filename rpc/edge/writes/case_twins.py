@@ -8,8 +8,6 @@ The search follows a name letter by letter, and keeps the spellings with which s
 its cost grows with the name, and not with the number of refs.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import functools

@@ -2,8 +2,6 @@
 commit.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Chooses the refs and the HEAD of a fork that takes only some refs. It does no I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ The command of a fork is tiny, but apply makes a row for every ref and LFS file,
 sometimes a copy of a pack (storage/disk/links.py). The disk reserve would notice that too late.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncIterator

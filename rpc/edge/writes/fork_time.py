@@ -1,7 +1,5 @@
 """Estimates how long apply needs for a fork, which copies a row for each ref, pack and LFS file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from sqlite3 import Connection
 from typing import Final

@@ -4,8 +4,6 @@ Commits and pointers that any ref already reaches are accepted. A forced update 
 new commit to undo a file, so it is also checked for what it discards.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Iterator, Sequence

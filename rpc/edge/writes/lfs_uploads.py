@@ -4,8 +4,6 @@ Small files that arrive together share their copies, their syncs and their entry
 to the other voters while it arrives. It does not check who may upload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Limits a check of pushed history to the commits that the existing refs do not reach."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from quorepo.storage.errors import LimitExceeded

@@ -5,8 +5,6 @@ the peers keep their bytes only if the checked pack is then replicated. So a pus
 abandoned leaves nothing anywhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

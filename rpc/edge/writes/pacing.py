@@ -5,8 +5,6 @@ when rounds get slow, fewer and larger ones finish the same writes sooner. Only 
 fastest round counts, because no waiting shortens a distance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -5,8 +5,6 @@ sees a twin that another writer created at the same time. Its cost grows with th
 refs: it reads all names only if those are few in comparison, and otherwise searches for twins.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Callable, Iterable, Sequence

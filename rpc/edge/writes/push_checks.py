@@ -4,8 +4,6 @@ Pure: commands and one view of the refs go in, reasons come out. Apply checks al
 log order; a reason given here is certain because the view was linearizable as the push began.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

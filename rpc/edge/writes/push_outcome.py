@@ -1,7 +1,5 @@
 """Collects the status of each ref of a push, and encodes git's report."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ sent again finds how far it came, and continues there. Each part has its own out
 outcome is unknown, the later refs are not proposed, and the report says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 

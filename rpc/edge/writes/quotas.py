@@ -4,8 +4,6 @@ An admitted write holds its space until it is counted or its request ends. So th
 one node cannot overshoot together; see docs/rules.md for those through several nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

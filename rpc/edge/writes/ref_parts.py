@@ -5,8 +5,6 @@ a ref that stands in the way of a new one (`a` of `a/b`) goes before it, and the
 a new repository should point to comes first, for HEAD follows the first branches.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Checks, sets and reads the expiry of a repository. `rpc/edge/maintenance/expiry.py` deletes."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ These changes are no transactions, so they do not pass the gate. A creator is th
 repository, so being its admin must not be enough to shed the rules or the callback of a path above.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 

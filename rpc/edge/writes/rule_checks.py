@@ -4,8 +4,6 @@ A verdict holds only for the old value of the ref that it was reached for. The g
 compare that value (rpc/edge/writes/transaction_gate.py).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence

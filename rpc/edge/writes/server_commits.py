@@ -6,8 +6,6 @@ the client is given; the next attempt is made only where the one before is kept 
 retried request, on any node, walks the same chain and ends at the same commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Lets a write ask maintenance to merge packs, to free space under a size limit or quota."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

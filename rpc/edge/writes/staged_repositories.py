@@ -9,8 +9,6 @@ The temporary repository is deleted after a certain failure. So is one that an e
 the same request left when its node died.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

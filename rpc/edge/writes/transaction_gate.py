@@ -10,8 +10,6 @@ value of each ref, which apply then compares. After the checks it reads the term
 over if they differ. Nothing slow lies between that last read and the proposal.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import copy

@@ -7,8 +7,6 @@ A prune may remove objects that the verification relied on, or the default branc
 rule. Apply then refuses the transaction, and a callback verifies it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 Clients up to 0.12 cancel each attempt of a fork after 10 s, which a callback or a queue may exceed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Final

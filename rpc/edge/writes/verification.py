@@ -4,8 +4,6 @@ It builds the worker's job, and turns the result into the pack's record for the 
 themselves are in storage/verify/ingest.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

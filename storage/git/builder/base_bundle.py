@@ -6,8 +6,6 @@ response to the v2 command `bundle-uri`. It offers only a closed pack (`closed_p
 the objects that the client may not see.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

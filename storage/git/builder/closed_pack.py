@@ -5,8 +5,6 @@ A client that wants all the pack's roots (`pack_roots.py`) wants the whole pack.
 the table of changes shows what the wanted commits reach.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.storage.git.builder.selection import PackPart

@@ -9,8 +9,6 @@ so its stored bytes are right only if both have the same shift. `Copier` tracks 
 `_Splicer` edits the bytes.
 """
 
-from __future__ import annotations
-
 import functools
 from array import array
 from bisect import bisect_right

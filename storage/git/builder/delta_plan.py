@@ -7,8 +7,6 @@ changed in size, or a file of an unmerged commit, is always tried. The effort is
 sizes, so the same packs give the same response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from operator import itemgetter

@@ -5,8 +5,6 @@ Those are the entries that `delta_plan.py` picks, and the deltas whose base is n
 the client. Invariant: a new delta's base is already written or at the client, so no cycle can form.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

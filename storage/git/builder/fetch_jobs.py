@@ -5,8 +5,6 @@ A fetch runs `Negotiate` first, which refuses wants that no visible tip reaches.
 if `fetch_answer.sends_pack` says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import partial

@@ -5,8 +5,6 @@ Reads objects, writes nothing, knows no wire format. The wants are checked again
 tips here, so nothing may be sent for a request that did not pass through `negotiate`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ It has three steps: select (`selector.py`), copy (`copier.py`) and encode (`enco
 storage/DESIGN.md explains them.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ stored packs.
 A part can refer to a stored pack instead of copying it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import BinaryIO, NamedTuple
 

@@ -2,8 +2,6 @@
 bases.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quorepo.storage.git.builder.pack_builder import build_pack

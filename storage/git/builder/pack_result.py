@@ -1,7 +1,5 @@
 """Describes the finished pack of a fetch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Invariant: a base that is sent precedes its deltas, and they name it by offset i
 2026 looks for the base of a REF_DELTA only among the client's objects.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import BinaryIO

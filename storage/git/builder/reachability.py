@@ -4,8 +4,6 @@ A negotiation confirms its wants with it. What the tips do not reach may still b
 decides that (`rpc/edge/reads/forks.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Checks in a worker that objects which a caller names by id are reachable from the refs."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Invariant: no object is selected in two packs. An entry's *number* is its place 
 pack file.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 from functools import cached_property

@@ -7,8 +7,6 @@ Each new commit's objects come from the first source that knows them: a clone's 
 of changes, or the commit's trees. A filter then removes entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from quorepo.storage.git.builder.closed_pack import SplitHistory, closed_pack

@@ -6,8 +6,6 @@ objects takes the result as grafts. Vocabulary: a *shallow* commit is one whose 
 does not have.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ turns out larger (`storage/packs/read_budget.py`). It selects and writes objects
 as a worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections.abc import Iterator, Sequence

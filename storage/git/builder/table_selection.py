@@ -5,8 +5,6 @@ A commit's tree holds only what the commit changed, and what its parents' trees 
 of all new commits complete a client that has their other parents.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence, Set
 
 from quorepo.storage.git.builder.selection import PackPart, Selection

@@ -5,8 +5,6 @@ A commit is compared with its parents, so only the folders that differ are read.
 history, all that a new commit's tree holds is then chosen or at the client.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from itertools import accumulate

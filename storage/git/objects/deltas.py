@@ -7,8 +7,6 @@ interpreter's native comparison. So the cost follows the edits, and the content 
 matches closely follow the previous one; a table of the base's blocks finds the others.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The format is gitformat-pack(5). `storage/packs/packfile.py` reads whole headers.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from quorepo.storage.packs import fast_zlib

@@ -5,8 +5,6 @@ A delta usually changes a few ids in a folder of hundreds, so callers need to re
 entries. `storage/verify/fsck.py` decides whether an entry is valid.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from bisect import bisect_left, bisect_right

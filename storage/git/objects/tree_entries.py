@@ -1,7 +1,5 @@
 """Parses trees, and compares a tree with its versions in the parent commits."""
 
-from __future__ import annotations
-
 import functools
 import re
 from array import array

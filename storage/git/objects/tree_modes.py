@@ -4,8 +4,6 @@ git reads only the type bits, and whether the owner may execute a file. Old tool
 `40000`, and `100664` for `100644`. Code that compares modes as text would take that for a change.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Looks up names in a tree that is so large that only a worker process may parse it."""
 
-from __future__ import annotations
-
 from quorepo.storage.git.objects.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.git.objects.tree_modes import MODE_OF, ModeAndId
 from quorepo.storage.workers.excerpts import Excerpt

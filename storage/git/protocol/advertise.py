@@ -5,8 +5,6 @@ authentication and the choice of what a client may see belong to the edge; only 
 exist here.
 """
 
-from __future__ import annotations
-
 from binascii import hexlify
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Only a self-contained bundle can become a repository.
 """
 
-from __future__ import annotations
-
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -5,8 +5,6 @@ Pure encoders; the pack itself is built by `pack_builder.py` in a worker. The or
 sections and the acknowledgment rules are those of git's upload-pack.c.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quorepo.storage.git.protocol.fetch_request import FetchRequest, MultiAck, Negotiation

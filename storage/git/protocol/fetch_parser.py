@@ -4,8 +4,6 @@ Pure parsers: a complete request body goes in, a request value comes out. The gr
 Documentation/gitprotocol-pack.txt (v0, v1) and gitprotocol-v2.txt; refusals use git's words.
 """
 
-from __future__ import annotations
-
 import binascii
 from binascii import unhexlify
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 Owns the two values that travel between the edge and its worker processes. Knows no wire format.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ object; the caller enumerates the objects. A combination is a conjunction,
 and each of these filters is a bound, so a combination is again one bound per kind.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from urllib.parse import unquote_to_bytes

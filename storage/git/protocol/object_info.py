@@ -3,8 +3,6 @@
 An object that the client may not fetch gets the same answer as a missing object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from quorepo.storage.git.protocol.fetch_request import ObjectInfoRequest

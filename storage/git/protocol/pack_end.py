@@ -3,8 +3,6 @@
 git ignores whatever follows a pushed pack, and some libraries do send a flush or a newline there.
 """
 
-from __future__ import annotations
-
 from quorepo.storage.objectformat import ObjectFormat
 
 

@@ -5,8 +5,6 @@ its peeled value, so the file is never out of date, and a fork may read its sour
 may be deleted at any time; that costs one load.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ Documentation/gitprotocol-common.txt: four hex digits of length (themselves incl
 payload; lengths 0, 1 and 2 are the flush, delim and response-end packets.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 

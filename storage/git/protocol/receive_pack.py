@@ -5,8 +5,6 @@ Request") and of the report. Decides nothing about refs: compare-and-swap, confl
 permissions are the caller's, and the pack after the commands is `quorepo.storage.verify.ingest`'s.
 """
 
-from __future__ import annotations
-
 import binascii
 from binascii import unhexlify
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ read from its file (`ref_table_file.py`) is parsed only when a row is needed.
 Immutable; threads may share it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from binascii import hexlify, unhexlify
 from bisect import bisect_right

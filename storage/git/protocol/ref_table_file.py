@@ -5,8 +5,6 @@ shows that the file is intact. The reader applies later changes or builds a new 
 be deleted at any time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

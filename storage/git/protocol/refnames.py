@@ -4,8 +4,6 @@ Knows nothing of repositories: the state machine finds conflicts of `a` with `a/
 Source: git's refs.c, check_refname_component() and check_refname_format().
 """
 
-from __future__ import annotations
-
 import re
 
 # Control characters, DEL and the characters with a meaning in revisions, refspecs and patterns.

@@ -5,8 +5,6 @@ Pure. The edge also imports the parsers (`fetch_parser.py`) and encoders
 Refusals use git's words.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Follows gitformat-signature(5). Works on the stored bytes: an object that was pa
 again may differ from what was signed. Verifies nothing.
 """
 
-from __future__ import annotations
-
 import re
 
 # A header continues in the lines that begin with a space.

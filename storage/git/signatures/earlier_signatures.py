@@ -7,8 +7,6 @@ whether the key may sign now, and `cryptography` verifies the signature (RFC 958
 Only gpg's usual forms are accepted: version 4 with SHA-2, and RSA, Ed25519 or a NIST curve.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import time

@@ -4,8 +4,6 @@ Both libraries are imported on first use, so a node without signatures does not 
 The id of a key is upper-case hex: the SHA-256 of an SSH key, or the long id of an OpenPGP (sub)key.
 """
 
-from __future__ import annotations
-
 import base64
 import functools
 import hashlib

@@ -17,8 +17,6 @@ committers' clocks were set, and it does not depend on which packs hold the comm
     parents, as ids
 """
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import struct

@@ -5,8 +5,6 @@ checked strictly when they were stored, so this module trusts them and scans onl
 needs.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import Error as HexError
 from binascii import unhexlify

@@ -6,8 +6,6 @@ and a failed write leaves no file. Each format must prove that the file is intac
 pack.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import mmap

@@ -5,8 +5,6 @@ Partial clones and the other tables of a pack use it. A large pack has it in a d
 while the pack is open.
 """
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.disk.layout import ENTRIES_KIND, GroupLayout

@@ -3,8 +3,6 @@
 It reads through the page cache, as clients' requests do.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

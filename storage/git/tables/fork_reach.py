@@ -8,8 +8,6 @@ The same walk limits a reader to a part of the past. Refusing a tree or a blob t
 trees, so readers share the walk through those of the present refs (`CachedWalks`).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

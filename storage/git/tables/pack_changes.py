@@ -16,8 +16,6 @@ puts at several paths is compared at only one of them. A complete commit is *exh
 known to have none.
 """
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import struct

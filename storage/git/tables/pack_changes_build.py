@@ -4,8 +4,6 @@ It compares each commit's trees with those of all its parents, in whichever pack
 every tree of the pack once, about 50 µs each, so it belongs in a merge or a background job.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial

@@ -5,8 +5,6 @@ They are kept in the derived file `objects/info/quorepo-<digest of the pack>.roo
 The push that brings the pack writes it, and it is made again if it is missing or damaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from weakref import WeakKeyDictionary
 

@@ -6,8 +6,6 @@ comes before a descendant of it that the walk reaches, however clocks were set. 
 commits taken as parentless: where the client's history is, or shall be, cut off.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Owns the formats: names under a prefix, git's modes as `git archive` widens them
 time of the commit. `storage/history/archives/archive_files.py` chooses the files.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import shutil

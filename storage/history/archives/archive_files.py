@@ -1,7 +1,5 @@
 """Selects and reads the files of a tar or zip, applying `.gitattributes` as `git archive` does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct, field

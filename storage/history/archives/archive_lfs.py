@@ -1,7 +1,5 @@
 """Reads the LFS files of a tar or zip download in pieces, and checks them against their ids."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

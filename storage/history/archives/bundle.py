@@ -3,8 +3,6 @@
 Owns the header (gitformat-bundle(5)); the pack is built as for a fetch. SHA-256 needs version 3.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The names that git gives a commit: its short id, the refs at it, and `git describe`."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

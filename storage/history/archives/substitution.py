@@ -4,8 +4,6 @@ As in git, an unknown placeholder stays as it is. So do two that are meant for a
 docs/api.md names them.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import textwrap

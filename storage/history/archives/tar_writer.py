@@ -4,8 +4,6 @@
 entries in memory. So it encodes only the unusual headers here, and a template for the others.
 """
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Callable
 from tarfile import BLOCKSIZE, LENGTH_NAME, RECORDSIZE

@@ -6,8 +6,6 @@ that is new in a commit is looked for under another name. Bounded by lines and b
 An ignored commit also passes on the lines that it changed, where a parent has a similar one.
 """
 
-from __future__ import annotations
-
 import collections
 import heapq
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Queries about some lines of a file: their text, and the lines that they replaced."""
 
-from __future__ import annotations
-
 import io
 import itertools
 

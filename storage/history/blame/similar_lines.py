@@ -1,7 +1,5 @@
 """Guesses which old line each changed line replaces, so that a blame can skip a reformatting."""
 
-from __future__ import annotations
-
 import bisect
 import collections
 import itertools

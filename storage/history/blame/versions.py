@@ -4,8 +4,6 @@ It skips unrelated commits by a pack's table of changes, and reads trees where t
 table.
 """
 
-from __future__ import annotations
-
 from quorepo.storage.git.objects.tree_modes import ModeAndId
 from quorepo.storage.git.tables.pack_changes import NOTHING, path_hash
 from quorepo.storage.history.history_source import History

@@ -4,8 +4,6 @@ Only folders that differ are read. `storage/history/diff/renames.py` finds renam
 A file that becomes a folder is a deletion and additions, as in git.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import itemgetter
 

@@ -1,7 +1,5 @@
 """Detects a file's text encoding from its first bytes."""
 
-from __future__ import annotations
-
 import codecs
 import re
 

@@ -1,7 +1,5 @@
 """Builds one page of a diff for display: a few files with numbered lines, truncated if too long."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

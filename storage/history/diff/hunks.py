@@ -4,8 +4,6 @@ libgit2 reads and hashes every line of both texts. Most versions differ in one p
 first trims the common lines that cannot change the answer.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from typing import Any

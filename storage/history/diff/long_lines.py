@@ -1,7 +1,5 @@
 """Shortens the long lines of a diff to the parts in which they differ."""
 
-from __future__ import annotations
-
 import bisect
 
 from quorepo.storage.common_bytes import common_prefix_length, common_suffix_length

@@ -3,8 +3,6 @@
 Owns the text around hunks, which is git's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from msgspec import Struct

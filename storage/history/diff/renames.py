@@ -4,8 +4,6 @@ Owns git's method (diffcore-rename.c): equal content first, then files whose nam
 sides, then the most similar pairs. `storage/history/diff/similarity.py` scores the pairs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
 from itertools import islice

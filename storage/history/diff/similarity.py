@@ -4,8 +4,6 @@ It is the share of the larger file's bytes that are in chunks (lines, and pieces
 both. git counts chunks by a hash of 17 bits, so its score can be a little higher than this one.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections import Counter

@@ -4,8 +4,6 @@ Owns their syntax and their precedence, not their meaning. Nothing outside the t
 knows neither macros nor quoted patterns, and libgit2 would need the stored repository.
 """
 
-from __future__ import annotations
-
 import codecs
 import functools
 import re

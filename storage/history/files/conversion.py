@@ -3,8 +3,6 @@
 Does what git without configuration does on Linux (gitattributes(5)). Never runs a filter.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import re

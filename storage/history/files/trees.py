@@ -3,8 +3,6 @@
 Owns how a listing continues after a path, so that a page reads only the folders it needs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -5,8 +5,6 @@ years on a long name. Here the text after a star matches at the first possible p
 place. The first place is never worse than a later one, because the next star skips the rest.
 """
 
-from __future__ import annotations
-
 import re
 
 from dulwich.wildmatch import MalformedPattern, translate_bracket_expression

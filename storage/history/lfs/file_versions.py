@@ -5,8 +5,6 @@ parent's outdated version is a change. Several merge bases are merged first, as 
 accepting any one of them would let a criss-cross merge undo a change. Renames are not followed.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Like the jobs of `rule_jobs.py`, they walk only the commits that `tips` add to t
 and only the trees that these commits changed.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

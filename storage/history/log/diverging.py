@@ -4,8 +4,6 @@ One walk passes each commit's sides on to its parents, descendants first, until 
 left. A long walk continues by ranks in a closed pack's table of changes, which is much faster.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Container, Iterable, Mapping
 

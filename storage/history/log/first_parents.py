@@ -5,8 +5,6 @@ The history of a path consists mostly of such commits. They are passed by their 
 table of changes, about fifty times as fast as by their ids.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterable, Set

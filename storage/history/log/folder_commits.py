@@ -5,8 +5,6 @@ Names that stand at the same commit share the comparison of its trees. With a ta
 skip the commits that change none of them, and most need no comparison at all.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Sequence

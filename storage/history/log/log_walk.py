@@ -8,8 +8,6 @@ So git can list excluded commits if clocks were wrong. With paths, git can also 
 an excluded parent that it has not reached yet; this lists what git lists once it knows them all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -6,8 +6,6 @@ Source of what a merge base is: git-merge-base(1); git's own walk goes by date a
 afterwards, the results are the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from quorepo.storage.git.tables.pack_changes import closed_pack_with

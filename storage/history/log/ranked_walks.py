@@ -5,8 +5,6 @@ Most of a large history is in one closed pack. Once a walk has left the newer pa
 neither ids nor the commit graph, and a commit costs a tenth of the time or less.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence

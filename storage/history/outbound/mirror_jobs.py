@@ -1,7 +1,5 @@
 """The worker jobs that split a push mirror's work into pushes that its remote accepts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from quorepo.storage.git.tables.walk import commits_between

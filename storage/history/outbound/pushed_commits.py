@@ -4,8 +4,6 @@ The list has all changed files or is empty. Argo CD skips an application whose f
 and refreshes every application for an empty list.
 """
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 from typing import Any

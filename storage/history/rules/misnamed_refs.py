@@ -3,8 +3,6 @@
 pip and `git clone --branch` prefer such a ref to the commit, so it replaces a pinned version.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Both read a repository together with packs that are verified but not yet part of
 the commits between old and new values, and only the trees that these commits changed.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 

@@ -8,8 +8,6 @@ name where the change came from, and each rule checks that for itself:
     quorepo from unverified ID    a copy of a commit that the server could not verify
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Expands the placeholders of git's pretty formats for a commit's author, committer and message."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping, Sequence

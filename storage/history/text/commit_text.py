@@ -4,8 +4,6 @@ It reads every commit that a push accepts under any fsck setting, so it raises n
 checks the tree and the parents; every other header may be missing, repeated or broken.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import NamedTuple

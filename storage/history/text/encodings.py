@@ -2,8 +2,6 @@
 codecs stand in for iconv.
 """
 
-from __future__ import annotations
-
 import codecs
 
 # Codecs that no program writes files or commits in: they hide line ends, or take long.

@@ -4,8 +4,6 @@ A worker parses an object that is too large for the edge (`storage/workers/excer
 each field one byte longer than the caller's limit, so that the caller can detect truncation.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

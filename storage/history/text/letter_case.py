@@ -4,8 +4,6 @@ Each character equals its other cases one for one (Unicode's simple case folding
 but `ß` does not find `ss`. A byte that is no part of a UTF-8 character equals only itself.
 """
 
-from __future__ import annotations
-
 import functools
 
 

@@ -11,8 +11,6 @@ Whatever runs, the same texts match, from the same byte on. Ends serve only for 
 are not asked for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

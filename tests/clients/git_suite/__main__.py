@@ -14,8 +14,6 @@ daemon, and by HTTP through the test's web server. Left to git: what tests its s
 settings and shallow repositories, which quorepo has not.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import itertools

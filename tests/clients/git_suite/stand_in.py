@@ -5,8 +5,6 @@ the two the client talks to quorepo. Where the runner has no place for a reposit
 Runs without the project's packages: its start is part of every fetch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Credentials become identities, and nothing else does."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

@@ -1,7 +1,5 @@
 """Neither a hidden ref nor an object that only it reaches gets to a git client."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

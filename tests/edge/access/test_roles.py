@@ -1,7 +1,5 @@
 """What each role may do through the gRPC API; each may do what the one before it may."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

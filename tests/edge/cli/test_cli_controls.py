@@ -1,7 +1,5 @@
 """What others wrote cannot command the terminal of who reads it: control characters are shown."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`quorepo ref|file|log|diff` against a real edge over a core without Raft."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

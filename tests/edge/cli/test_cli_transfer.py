@@ -1,7 +1,5 @@
 """`quorepo repo import|imports|cancel-import|bundle|unbundle|archive` and `transfer` at an edge."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tarfile

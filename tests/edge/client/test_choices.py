@@ -1,7 +1,5 @@
 """A wrong mode or kind is named before a call is made."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """The client against a real edge over a core without Raft; and its documentation."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

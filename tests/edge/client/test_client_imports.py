@@ -1,7 +1,5 @@
 """`client.imports` and bundles: whole repositories through the client, with C git at the ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

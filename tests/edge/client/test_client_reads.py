@@ -1,7 +1,5 @@
 """Every read of the client, next to what git says of the same repository; nothing is left out."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections.abc import Iterator

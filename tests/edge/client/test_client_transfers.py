@@ -1,7 +1,5 @@
 """`client.transfers`: git's protocol through the Python client, with objects that C git made."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import subprocess

@@ -1,7 +1,5 @@
 """Every listing of both clients gives pages with tokens, and is a generator of rows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """A merge request's needs: results in any ref, the text of conflicts, and resolutions."""
 
-from __future__ import annotations
-
 import dataclasses
 import uuid
 

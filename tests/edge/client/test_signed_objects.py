@@ -1,7 +1,5 @@
 """Annotated tags and signed bytes: git signs, the client reads, ssh-keygen verifies."""
 
-from __future__ import annotations
-
 import dataclasses
 import subprocess
 from datetime import UTC, datetime

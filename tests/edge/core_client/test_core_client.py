@@ -1,7 +1,5 @@
 """What the edge concludes from what its core says, or does not say."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

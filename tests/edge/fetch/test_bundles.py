@@ -1,7 +1,5 @@
 """bundle-uri: a clone that begins with a download of the base pack, at a signed URL."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

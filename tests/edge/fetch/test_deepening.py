@@ -1,7 +1,5 @@
 """`git fetch --deepen` in histories with merges: a client keeps all that it had."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Finished answers: built once, kept within a limit, and for those who may see as much."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Many who ask for the same at once cost one node the work of one."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

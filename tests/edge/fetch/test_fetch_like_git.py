@@ -8,8 +8,6 @@ ready early or late; git since 2.52 acknowledges no parent of what it acknowledg
 differs between versions of git: see test_deepening.py.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`git clone` and `git fetch` against one edge, and fetch requests made by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -3,8 +3,6 @@
 git does without a capability silently; so each test looks at the request first.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Without a majority git clients get what a node has, if its operator wants that; and are told."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

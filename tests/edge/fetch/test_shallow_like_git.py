@@ -3,8 +3,6 @@
 Before each fetch the client's repository is copied, and the copy fetches from `git http-backend`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import shutil

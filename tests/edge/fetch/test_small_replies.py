@@ -1,7 +1,5 @@
 """Whole small answers to fetches that are kept in memory, and sent for the very same request."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """No unary answer is larger than a client takes: what does not fit comes with the next page, or is
 marked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Bad input of every read of the API, found by the fields of its request: a precise error each."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """BatchUpdateRefs: many transactions in one call, each with an outcome of its own."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

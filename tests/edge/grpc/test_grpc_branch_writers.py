@@ -1,7 +1,5 @@
 """Many who change one branch at once: each is done, each once, whatever node it came to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

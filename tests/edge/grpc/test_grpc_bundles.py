@@ -1,7 +1,5 @@
 """Repositories made from bundles, and bundles made of repositories, with C git at the other end."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import subprocess

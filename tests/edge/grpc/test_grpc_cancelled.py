@@ -1,7 +1,5 @@
 """A client that leaves ends the work for it: every stream of the API, and a call that waits."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterator

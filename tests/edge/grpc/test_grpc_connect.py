@@ -1,7 +1,5 @@
 """The API on the HTTP port, by the Connect protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

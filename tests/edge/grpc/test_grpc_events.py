@@ -1,7 +1,5 @@
 """EventService: everything in log order, resumable from every message, bounded."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

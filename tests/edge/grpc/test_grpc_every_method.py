@@ -1,7 +1,5 @@
 """Bad input of every method of every service: a precise error each, and nothing is written."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """With `grouped` the streams of small things hold the same in fewer messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

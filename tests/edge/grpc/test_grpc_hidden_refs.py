@@ -1,7 +1,5 @@
 """git.hidden_refs are for admins: no call of the API shows or changes them for other tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

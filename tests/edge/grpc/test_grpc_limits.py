@@ -1,7 +1,5 @@
 """What exceeds a limit of the API is refused by the key of that limit, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import queue

@@ -1,7 +1,5 @@
 """A listing of many pages asks a leader once, and no page is older than the one before."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Merges as each mode wants them, and merge commits picked and reverted, as git does it."""
 
-from __future__ import annotations
-
 import pytest
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api

@@ -1,7 +1,5 @@
 """Merge, cherry-pick, revert and rebase give the trees that git gives; conflicts change nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import uuid

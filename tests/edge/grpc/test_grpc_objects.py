@@ -1,7 +1,5 @@
 """CommitService and BlobService: the same answers as git's, and precise errors."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

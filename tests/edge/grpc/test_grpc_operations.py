@@ -1,7 +1,5 @@
 """OperationService: commits that git agrees with, made once, and refusals that leave nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The options of lists of refs, logs and diffs over the wire: each does what git's own does."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -2,8 +2,6 @@
 precise errors for what is wrong or too much.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import subprocess

@@ -1,7 +1,5 @@
 """RefService: reading refs, and compare-and-swap with typed answers."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -1,7 +1,5 @@
 """RepositoryService, authentication, health and status, over a core without Raft."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

@@ -1,7 +1,5 @@
 """HEAD, settings, renames, forks and deletions taken back, through the API and seen by real git."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A search that takes too long ends alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """git through TransferService: the real git over `quorepo transfer`, and streams that no git
 makes."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import threading

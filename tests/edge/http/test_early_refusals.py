@@ -1,7 +1,5 @@
 """A request that is refused is answered at once, however much of its body is still to come."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Clients that are slow on purpose hold neither the disk nor the places of others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """HTTP around git: who is let in, what is answered to what is no git request, and how."""
 
-from __future__ import annotations
-
 import gzip
 import http.client
 import logging

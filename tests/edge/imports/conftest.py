@@ -1,7 +1,5 @@
 """A node that may import from loopback, and C git's `http-backend` as the source."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

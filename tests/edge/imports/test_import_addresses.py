@@ -1,7 +1,5 @@
 """Whom a node asks for an import, and what it tells them."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import socket

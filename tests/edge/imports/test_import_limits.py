@@ -1,7 +1,5 @@
 """Imports that meet a limit, and sources that are no git server."""
 
-from __future__ import annotations
-
 import socket
 from http.server import BaseHTTPRequestHandler
 

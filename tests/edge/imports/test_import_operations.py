@@ -1,7 +1,5 @@
 """The operation of an import: cancelled, asked for on other nodes, listed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

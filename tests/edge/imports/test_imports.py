@@ -1,7 +1,5 @@
 """What an import makes, once."""
 
-from __future__ import annotations
-
 import gc
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Imports of more refs than one log entry takes: done when all is there, and any node says so."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

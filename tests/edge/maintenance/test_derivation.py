@@ -1,7 +1,5 @@
 """What is derived from a large pack is made by the node itself, after a push."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Consolidation and prune over a core without Raft: what is merged when, retries, the API."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import threading

@@ -1,7 +1,5 @@
 """Prune in a repository that is pushed to: nothing that is needed goes, and it comes to its end."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

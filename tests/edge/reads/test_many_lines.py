@@ -1,7 +1,5 @@
 """What is asked about thousands of refs or objects does not hold up the requests of others."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Refs are listed as they are now, from whatever older table the answer was made."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """After a push the next view is made from the change, however many refs and packs there are."""
 
-from __future__ import annotations
-
 import pytest
 from support.git import WorkTree, git, refs_of, use_ref_files
 from support.grpc_api import Api

@@ -1,7 +1,5 @@
 """Pictures of repositories: what one leaves to the next."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

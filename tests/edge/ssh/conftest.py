@@ -1,7 +1,5 @@
 """One edge per module that serves SSH, and users with keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """git over SSH as over HTTP, but in one connection, of which some clients leave their end open."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The same host keys for all nodes, made of what they share, or given."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Who gets in over SSH, what he may do, and what is said to everybody else."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Who sees what on the cluster page, and what its visitors cost. tests/browser breaks a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

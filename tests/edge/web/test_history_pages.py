@@ -1,7 +1,5 @@
 """History, commit, comparison, branches, tags, search and ref log show what git says."""
 
-from __future__ import annotations
-
 import html
 import re
 from types import SimpleNamespace

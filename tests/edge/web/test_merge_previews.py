@@ -1,7 +1,5 @@
 """A comparison shows all that a clean merge would change, or says that it may not."""
 
-from __future__ import annotations
-
 import html
 import re
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A reviewer compares a fork with its source, reads its diff, and sees what CI has noted."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

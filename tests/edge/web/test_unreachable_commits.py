@@ -1,7 +1,5 @@
 """A visitor who may not write sees only what a fetch would give: on no page, by no spelling."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Iterator

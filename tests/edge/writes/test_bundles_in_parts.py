@@ -1,7 +1,5 @@
 """Repositories with more refs than one log entry takes: at their path with all, or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """An edge whose disk is below the reserve takes no packs, says so by name, and goes on reading."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

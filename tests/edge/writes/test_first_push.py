@@ -1,7 +1,5 @@
 """The first push creates a repository in the object format that the client has."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

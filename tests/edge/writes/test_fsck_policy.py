@@ -1,8 +1,6 @@
 """Object checks are strict but for what old histories have; messages are relaxed, or made strict,
 for a repository, all below a path, or all."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 

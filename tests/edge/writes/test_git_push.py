@@ -1,7 +1,5 @@
 """`git push` against one edge: what it does, what it refuses, and in which words."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Where git would silently do without a capability, its packet trace shows that it was used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pushes of more refs than one log entry takes: every ref is told truly, whatever comes between."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What quorepo_pushes_total says of a push: alerts go by it, and a fault is no rejection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

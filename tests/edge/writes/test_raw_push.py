@@ -1,7 +1,5 @@
 """Pushes that no git client sends: damaged, hostile, oversized, cut off, or from sparse clients."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import random

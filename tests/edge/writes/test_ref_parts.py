@@ -1,7 +1,5 @@
 """Which changes of refs go into one log entry, and in which order."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Request ids that carry their time: exactly once within the window, and never again after it."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Iterator

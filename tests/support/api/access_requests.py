@@ -1,7 +1,5 @@
 """A good request for each change of users, grants and issuers on a demo; see `once.py`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

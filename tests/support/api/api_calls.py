@@ -1,7 +1,5 @@
 """Any method of the API called by its name, and what a call has changed on a node's disk."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator

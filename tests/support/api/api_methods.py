@@ -1,8 +1,6 @@
 """The methods of the public API by their descriptors: called, and given requests that are good or
 spoiled in one field."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from typing import Any

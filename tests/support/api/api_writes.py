@@ -1,7 +1,5 @@
 """Requests of the methods of the API that change something: each would be taken as it is."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Questions to the API about one repository that C git answers from a mirror of it, too."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

@@ -4,8 +4,6 @@
 `test_leader_change.py`.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import hashlib

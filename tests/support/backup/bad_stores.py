@@ -1,7 +1,5 @@
 """A folder and an S3 server that are slow, are down, or lose uploads while a block runs."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import http.client

@@ -1,7 +1,5 @@
 """A TCP load balancer as simple as a Service of Kubernetes: it never tries a second node."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

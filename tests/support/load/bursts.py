@@ -3,8 +3,6 @@
 A sleep in the workers stands for a pack's build, so that the load needs little CPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

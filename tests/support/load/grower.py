@@ -4,8 +4,6 @@ How a fetch is answered depends on how many packs, objects and bytes there are. 
 those limits to 0; here they are the real ones.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

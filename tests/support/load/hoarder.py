@@ -1,7 +1,5 @@
 """An owner who also piles up data that does not compress, and who reads every refusal."""
 
-from __future__ import annotations
-
 import collections
 import http.client
 import itertools

@@ -5,8 +5,6 @@ a text into them and read it. What others do needs a call and a state of its own
 (`ref_rivals.py`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

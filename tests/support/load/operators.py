@@ -4,8 +4,6 @@ Every write says its own words (in a message, or a ref's name), so that the hist
 it was done once, twice or never.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

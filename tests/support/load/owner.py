@@ -6,8 +6,6 @@ whatever happens to the nodes meanwhile: a call whose outcome is not known is re
 request id, and a push until it succeeds.
 """
 
-from __future__ import annotations
-
 import base64
 import collections
 import dataclasses

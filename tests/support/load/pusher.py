@@ -1,7 +1,5 @@
 """A client that pushes one branch after another, and knows what was promised to it."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import subprocess

@@ -1,7 +1,5 @@
 """Clients that move the same few refs at the same time, several in one transaction."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import random

@@ -1,7 +1,5 @@
 """Clients that all use the same at the same time, each in a thread."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

@@ -1,7 +1,5 @@
 """Clients with timeouts and retries at one of the product's queues, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Watchers of a cluster's changes, and the history that its nodes have on disk to compare with."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Read errors are real. The data directory then lies in a btrfs image that has one
 checksum, and a reflink puts that block into any file. The image is mounted in its own namespace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

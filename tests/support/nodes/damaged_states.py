@@ -1,7 +1,5 @@
 """Damages the states of real nodes, plants bugs in them, and waits for their repair."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Users on a demo cluster, and what a node answers them over HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -1,7 +1,5 @@
 """Every kind of file in a data directory, and what a bad block in it must lead to."""
 
-from __future__ import annotations
-
 import enum
 import os
 import re

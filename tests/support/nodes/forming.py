@@ -1,7 +1,5 @@
 """Formations that call each other in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

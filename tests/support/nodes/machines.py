@@ -5,8 +5,6 @@ wrote it, and its folder as /var/lib/quorepo, so command lines and files can be 
 machines. Nothing outside the namespaces is changed. Needs root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What an operator asks about the members, and nodes beside a demo that wait to be taken in."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,8 +1,6 @@
 """Faults for the nodes of a demo: processes that are killed or restarted, leaders that hand over,
 disks that are lost."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What lies on the disks of a demo's nodes, judged by git and compared with each other."""
 
-from __future__ import annotations
-
 import sqlite3
 from functools import partial
 from pathlib import Path

@@ -4,8 +4,6 @@ A wait replaces each sync, also SQLite's, so the machine's own disk plays no par
 wait side by side, as on a network volume. Reads and writes are unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The tests look at them through /proc/<pid>/root, so that nothing is mounted on t
 and nothing is left when the demo ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Owns what is simulated: time, messages, crashes, partitions, packs, apply. What 
 stands in raft_rules.py. What happens when is the caller's: a test's script or a seed.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 Owns the stand-ins for journal and vote file, and what they must never be asked for.
 """
 
-from __future__ import annotations
-
 import collections
 import random
 from pathlib import Path

@@ -5,8 +5,6 @@ what its replica says of it. One change of members at a time. At rest equal stat
 verdict true. raft_cluster.py decides what happens when.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

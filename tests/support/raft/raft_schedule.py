@@ -6,8 +6,6 @@ the same story, in every process: nothing here depends on the order of a set.
     python -m support.raft.raft_schedule 0 1000 --faults membership     (with tests/ on PYTHONPATH)
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import dataclasses

@@ -1,7 +1,5 @@
 """Random repositories made by C git through fast-import, for property tests."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

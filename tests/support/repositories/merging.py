@@ -1,7 +1,5 @@
 """A repository that came in several pushes, and what merges or prunes its packs."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 All are in one repository, as branches ours<n> and theirs<n>: git and ours are then asked for each.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 `PackWriter` writes what git never would; `PackStore` ingests into a `GroupLayout` as a push does.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

@@ -1,7 +1,5 @@
 """Small histories that a test writes commit by commit, and merges without a worker."""
 
-from __future__ import annotations
-
 import io
 import itertools
 from collections.abc import Mapping, Sequence

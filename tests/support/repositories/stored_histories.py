@@ -1,7 +1,5 @@
 """Random histories with moves, equal dates and changes of type, stored as quorepo stores them."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

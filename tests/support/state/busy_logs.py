@@ -1,7 +1,5 @@
 """Logs that fill most tables of both groups, and commands of every kind that meet those rows."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

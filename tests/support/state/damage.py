@@ -4,8 +4,6 @@ Use these on files that this process has not opened with SQLite: closing another
 file drops the process's locks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sqlite3

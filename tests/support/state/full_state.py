@@ -1,7 +1,5 @@
 """Fills every table and index of a state with rows, which have the right types but no meaning."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import sqlite3

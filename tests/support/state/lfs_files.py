@@ -1,7 +1,5 @@
 """LFS files in the commands of a log."""
 
-from __future__ import annotations
-
 import hashlib
 
 from quorepo.internal.v1 import log_pb2

@@ -6,8 +6,6 @@ apply does to files, the start of a node and the sweep; there are no threads. Ow
 how far a power cut takes the state back; what it leaves of packs is `forgetful_folder.py`'s.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Log entries for tests of the replicated state: a log per group, commands, pretended packs."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Iterable, Sequence

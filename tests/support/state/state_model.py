@@ -1,8 +1,6 @@
 """A model of the machine in plain dicts, with the rules to compare them under Hypothesis: pushes,
 repeats, deletes, time, packs replaced and pruned."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

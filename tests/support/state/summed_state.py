@@ -1,7 +1,5 @@
 """Small states in memory that have sums, for tests that damage single rows, sums or bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 

@@ -1,7 +1,5 @@
 """One replica's disk, state and log without threads, and the product's sweep of it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ What runs is `quorepo.rpc.edge.writes.reservations`; the core is played: a comma
 sooner or later, whether or not its proposer lives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Nodes on machines of their own, started as deploy/ says: one cluster, reached over TLS."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import shutil

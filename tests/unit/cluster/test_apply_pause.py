@@ -1,7 +1,5 @@
 """A group that is paused for a snapshot: nothing of it is applied once `pause` has returned."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Sequence
 from pathlib import Path

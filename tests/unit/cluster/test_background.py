@@ -1,7 +1,5 @@
 """Work of a core that nobody waits for does not end unseen."""
 
-from __future__ import annotations
-
 import asyncio
 
 from support.peer_nodes import wait_until

@@ -1,8 +1,6 @@
 """Every replica keeps the entries that another member lacks, until a limit or an erasure. It also
 keeps those that the backup or a snapshot needs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

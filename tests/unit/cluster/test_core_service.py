@@ -1,7 +1,5 @@
 """What the core tells the edge of an error: may the same be tried again?"""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

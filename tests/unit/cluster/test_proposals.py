@@ -1,7 +1,5 @@
 """What the core concludes from attempts: applied, certainly not applied, or unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Limits and times of [raft] that refuse nothing: from the configuration to what each changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """The elections that several nodes remember become one list."""
 
-from __future__ import annotations
-
 from quorepo.cluster.raft.interface import ELECTIONS_KEPT
 from quorepo.cluster.status_messages import merge_peers
 from quorepo.internal.v1 import core_pb2

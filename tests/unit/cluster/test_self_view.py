@@ -1,7 +1,5 @@
 """When a node says of itself that git clients may have its state though no majority is there."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

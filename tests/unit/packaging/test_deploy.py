@@ -1,7 +1,5 @@
 """What deploy/ says of the product is true."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

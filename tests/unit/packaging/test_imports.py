@@ -1,7 +1,5 @@
 """Under which names the project can be imported. `make check` tests the order of the imports."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

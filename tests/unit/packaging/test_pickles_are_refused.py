@@ -4,8 +4,6 @@ pysyncobj unpickles all of these as it comes (defects X1 and X2). Each parser mu
 typed error, and nothing of the pickle may run.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import pickle

@@ -1,7 +1,5 @@
 """The committed stubs are what the protos generate, and the protos keep to their style."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The command line in this process, and a stub of the API that it talks to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The kinds of health problems have one definition, from which docs/health.md is generated."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

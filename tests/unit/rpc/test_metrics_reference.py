@@ -1,7 +1,5 @@
 """docs/metrics.md. tests/system/rpc/edge/test_profiles.py compares the page with a real node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quorepo.rpc.metrics_reference import reference

@@ -1,7 +1,5 @@
 """The one rule by which client, edge and core call a failure certain."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A blob is a pointer here exactly if git-lfs takes it for one."""
 
-from __future__ import annotations
-
 import subprocess
 
 from support.git_lfs import NEW, with_git_lfs

@@ -25,8 +25,6 @@ A segment or pack that is needed again keeps its mark, because another run may b
 next base uploads such packs again. cluster/backup/DESIGN.md lists the archive's objects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -8,8 +8,6 @@ Invariant: a pack stays while any restore of another repository needs it, such a
 also covers all earlier purges, so a shared pack goes when the last fork is purged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

@@ -2,8 +2,6 @@
 in each interval.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

@@ -5,8 +5,6 @@ must mark a copy before they delete it. A writer never relies on a marked copy, 
 one instead, so no deletion races an upload.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 

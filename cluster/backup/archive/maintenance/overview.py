@@ -3,8 +3,6 @@
 Only a verification reads packs and states.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Caches an archive's log segments locally, for work that reads the log many times."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The report of a trial restore, and its record in the archive."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

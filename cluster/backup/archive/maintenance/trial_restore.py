@@ -4,8 +4,6 @@ Damage to the present always fails a trial. Damage to older moments, which no ba
 reported by every trial that meets it, but fails only a trial of everything.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import random

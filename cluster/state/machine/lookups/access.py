@@ -4,8 +4,6 @@ Every function needs a state that has these tables. The lookups that a
 request makes go by primary keys, so their cost does not depend on the number of users or grants.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator
 from sqlite3 import Connection

@@ -1,7 +1,5 @@
 """Looks up when users' tokens and keys expire, and who had a revoked token. Only reads."""
 
-from __future__ import annotations
-
 import math
 from sqlite3 import Connection
 from typing import NamedTuple

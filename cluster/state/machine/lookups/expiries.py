@@ -1,7 +1,5 @@
 """Reads the expiry times of repositories. Pure, see apply.py."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Sequence

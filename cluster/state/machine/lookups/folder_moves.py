@@ -5,8 +5,6 @@ step names the stage that its proposer saw, and the old folder loses a setting o
 empty.
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.machine.schema.policy_kinds import FOLDER_MOVE

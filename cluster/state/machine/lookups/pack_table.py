@@ -3,8 +3,6 @@
 Reads only; used on copies of a state as well as on the state in force.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence

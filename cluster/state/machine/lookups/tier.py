@@ -3,8 +3,6 @@
 They only read, and find nothing in a state without a tier. Pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from sqlite3 import Connection
 from typing import NamedTuple

@@ -6,8 +6,6 @@ The number says which tables the log has begun to use. An open state has the oth
 (migrations.py), so a query needs no check of the number.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 ACCESS_FORMAT = 3

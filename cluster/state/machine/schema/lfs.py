@@ -3,8 +3,6 @@
 A storage group's first entry for LFS migrates to it, so every replica does so at the same index.
 """
 
-from __future__ import annotations
-
 STATEMENTS = (
     """CREATE TABLE lfs_files (            -- which repository may read which file of the group
         repository_id  TEXT NOT NULL,

@@ -5,8 +5,6 @@ Pure, see apply.py.
 A state may lack them, so they may change the cost of a query but never its result.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from quorepo.cluster.state.machine.schema.policy_kinds import (

@@ -5,8 +5,6 @@ stay empty until the log migrates. All else is left to the log, because it chang
 or what the sums cover: the format's number, rows, triggers, and additions to existing tables.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 

@@ -4,8 +4,6 @@ The entry that raises the cluster to level 7 migrates to it, so every replica re
 index on. In a storage group they stay empty.
 """
 
-from __future__ import annotations
-
 import re
 
 PATH_LEVEL = 7

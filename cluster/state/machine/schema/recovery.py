@@ -3,8 +3,6 @@
 A group's first command of level 6 migrates to it, so every replica does so at the same index.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Literal, NamedTuple
 

@@ -6,8 +6,6 @@ A check returns nothing, so it cannot change an entry's result. It does nothing 
 sums, such as a restore's scratch copy. cluster/state/sums/ implements it.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ A *name* is a pack's digest or the `lfs_name` of a file. Triggers keep the backl
 forks, replacements, purges and restores all change the two tables that it follows.
 """
 
-from __future__ import annotations
-
 _FILE = """
         name           BLOB PRIMARY KEY,
         index_digest   BLOB NOT NULL,      -- empty for an LFS file

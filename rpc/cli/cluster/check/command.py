@@ -1,7 +1,5 @@
 """`quorepo cluster check`: its options, the order of its steps, and its exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -3,8 +3,6 @@
 Does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import Counter

@@ -3,8 +3,6 @@
 A request never fails over to another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

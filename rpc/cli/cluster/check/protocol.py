@@ -4,8 +4,6 @@ Does no I/O. dulwich's parsers of refs and reports accept an empty answer. The c
 for a stale read, so it uses neither.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

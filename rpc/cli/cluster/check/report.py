@@ -1,7 +1,5 @@
 """Builds and prints the report of `quorepo cluster check`, with its verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Creates, reads and removes the repository of `cluster check` through the API, with failover."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

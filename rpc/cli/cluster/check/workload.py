@@ -3,8 +3,6 @@
 Each listener has its own tasks, so none can stall another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Computes how much time is left until the deadline of a gRPC call."""
 
-from __future__ import annotations
-
 from quorepo.rpc.edge.grpc.calls.error_status import Context
 
 _ANSWER_MARGIN_S = 0.1  # of a client's deadline, kept for the answer that says what happened

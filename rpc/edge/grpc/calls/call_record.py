@@ -4,8 +4,6 @@
 Owns the fields of requests and answers that the record shows.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Container
 from typing import Any

@@ -4,8 +4,6 @@ Owns the mapping. Source: AIP-193; the reasons are those of `quorepo.storage.err
 classes below.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NoReturn

@@ -6,8 +6,6 @@ whether this node serves. Nor does reflection, which is there on loopback only
 (`rpc/edge/grpc/transport/grpc_server.py`).
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

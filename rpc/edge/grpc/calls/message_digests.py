@@ -2,8 +2,6 @@
 retry may change.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

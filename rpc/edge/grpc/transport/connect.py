@@ -3,8 +3,6 @@
 Owns the framing. Must not name a method or check a right: each call runs gRPC's wrapped handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import functools

@@ -1,7 +1,5 @@
 """Encodes and decodes the bodies of Connect calls: binary or JSON, in envelopes or plain."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

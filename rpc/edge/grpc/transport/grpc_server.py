@@ -3,8 +3,6 @@
 Owns the server's options and what health says.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

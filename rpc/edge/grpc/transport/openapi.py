@@ -1,7 +1,5 @@
 """The OpenAPI document of the API over HTTP, in protobuf's canonical JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

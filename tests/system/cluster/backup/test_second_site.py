@@ -1,7 +1,5 @@
 """To the second site and back, with real git. Each site has one node."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

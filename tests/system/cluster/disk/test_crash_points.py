@@ -5,8 +5,6 @@ processes of their own as well (unit/cluster/raft/test_journal_crash.py,
 unit/cluster/snapshot/test_snapshot_staging .py), with more orders of events than a cluster shows.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

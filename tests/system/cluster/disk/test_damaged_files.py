@@ -6,8 +6,6 @@ role stopped, and the other running. QUOREPO_DAMAGE_SEED chooses the bytes, and 
 those roles.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

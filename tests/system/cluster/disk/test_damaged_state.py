@@ -3,8 +3,6 @@
 tests/unit/cluster/state damages every table and index; these tests take each way to a repair.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

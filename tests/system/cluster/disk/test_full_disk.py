@@ -1,7 +1,5 @@
 """A real disk that fills: writes stop before anything fails, reads go on, and it recovers alone."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

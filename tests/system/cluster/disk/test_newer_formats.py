@@ -5,8 +5,6 @@ The identity's and the boots' formats are in test_wrong_disk.py, a snapshot's in
 unit/cluster/snapshot/test_snapshot_receiver.py.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """A disk that was given up turns up again: its votes and its state must not count any more."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Two members would otherwise count on what it has forgotten: it must be recognise
 service, and say so; and nothing that a network, a kill or a restart does may look like it.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """Machines come back at other addresses, all at once: nobody is where the log says."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -2,8 +2,6 @@
 every change ends in the old configuration or the new one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

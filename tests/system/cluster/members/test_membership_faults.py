@@ -2,8 +2,6 @@
 cut off, disks that are gone. Every change ends in the old configuration or in the new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """A newcomer whose disk is too small, and networks that are cut in the middle of its promotion."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -2,8 +2,6 @@
 the cluster ends in the old configuration or in the new one, and the next change goes through.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -2,8 +2,6 @@
 what becomes of the majority first.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 

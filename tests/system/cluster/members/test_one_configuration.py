@@ -1,7 +1,5 @@
 """Five nodes with one configuration and one secret, as the pods of a StatefulSet have them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The majority is lost for good: `quorepo cluster recover` goes on with what one survivor holds."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """`quorepo node replace`: a dead node's disk is empty, and nobody takes it back by itself."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Consolidation and prune on real processes: nothing is lost, nobody waits, nobody is believed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

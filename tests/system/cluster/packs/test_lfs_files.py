@@ -1,7 +1,5 @@
 """LFS files on real nodes: an acknowledged file is on a majority, and a refused one is nowhere."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import http.client

@@ -4,8 +4,6 @@ quiet afterwards. `--forks` sets the size; 200,000 need about 14 GB and three mi
     pytest --slow -s --forks 2000 tests/system/cluster/packs/test_many_forks.py
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

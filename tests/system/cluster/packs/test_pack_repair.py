@@ -1,7 +1,5 @@
 """A pack that a disk lost comes back from another node when the node starts."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

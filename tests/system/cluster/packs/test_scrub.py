@@ -1,7 +1,5 @@
 """A pack whose bytes went wrong on one disk is found, and replaced by another node's copy."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Files that nobody needs go while a cluster is pushed to, and nothing that is needed does."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

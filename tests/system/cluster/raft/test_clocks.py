@@ -9,8 +9,6 @@ of one clock in two languages, and certificates are dated back by a day for cloc
 (unit/cluster/peer/test_peer_certificates.py).
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

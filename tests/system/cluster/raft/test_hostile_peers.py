@@ -6,8 +6,6 @@ the nodes are processes and the frames are those of their own leader, recorded b
 is none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """kill -9 of any node: nothing acknowledged is lost, writes go on, the node comes back."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -6,8 +6,6 @@ up with the command in its hands. Whatever became of it: the call is done once, 
 it with its request id, on whatever node, gets the first answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

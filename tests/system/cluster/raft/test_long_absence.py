@@ -1,7 +1,5 @@
 """A node that missed ten minutes of 100 pushes a second catches up from the log, with defaults."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A replica that lacks more than the logs hold comes back by a snapshot, whoever dies meanwhile."""
 
-from __future__ import annotations
-
 import functools
 import os
 import random

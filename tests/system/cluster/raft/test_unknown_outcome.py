@@ -1,7 +1,5 @@
 """A push whose outcome is not known says so, and repeating it is harmless."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """What the commands of an operator say while real nodes are well, and while they are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What an operator sees: status, repositories, metrics, health."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

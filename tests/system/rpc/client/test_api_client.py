@@ -1,7 +1,5 @@
 """Applications that misbehave, and the client's promises, on three real nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

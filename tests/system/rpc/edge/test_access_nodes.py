@@ -1,7 +1,5 @@
 """Users and revocations on three real nodes, also nodes that are stopped, cut off or wiped."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Bad input gets a clear error in the client, in bounded time, and leaves no trace."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import subprocess

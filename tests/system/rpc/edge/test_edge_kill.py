@@ -4,8 +4,6 @@ Killed before the proposal is sent nothing has happened, killed after its answer
 whoever repeats the request cannot tell, and in both cases it is done once.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from typing import Any

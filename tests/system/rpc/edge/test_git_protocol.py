@@ -1,7 +1,5 @@
 """The git protocol through real nodes: what a client asks of one holds on the others."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Clones and fetches are whole, however a repository came to its packs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What an operator and a load balancer are told while something is wrong with a real cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

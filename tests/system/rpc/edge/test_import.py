@@ -1,8 +1,6 @@
 """An import whose node is killed in the middle: nothing is half there, and its repeat makes it
 once."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler

@@ -1,7 +1,5 @@
 """Pushes, imports and purges of more refs than one log entry takes, on three nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import subprocess

@@ -3,8 +3,6 @@
 Every write is done exactly once, and whoever watches sees every change of a ref.
 """
 
-from __future__ import annotations
-
 import collections
 import os
 import signal

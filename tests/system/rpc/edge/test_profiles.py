@@ -1,7 +1,5 @@
 """Profiles and metrics of the processes of real nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Push to any node, read it back from any other, with an unmodified git client."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

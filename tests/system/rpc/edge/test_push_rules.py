@@ -1,7 +1,5 @@
 """What a push may and may not do to refs, in git's usual words."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

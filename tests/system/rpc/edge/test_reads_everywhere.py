@@ -1,7 +1,5 @@
 """Every read of the API answers on every node, as fresh as it was asked to be, and all the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

@@ -4,8 +4,6 @@ One cluster that logs JSON at debug level serves all of it. A request is found b
 its id, or its path.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import hashlib

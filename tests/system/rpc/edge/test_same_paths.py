@@ -1,8 +1,6 @@
 """Clients of all nodes create, rename, delete and take back repositories at the same few paths,
 and move the same few refs of a repository."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from pathlib import Path

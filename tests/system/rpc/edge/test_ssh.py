@@ -1,7 +1,5 @@
 """git over SSH on a real cluster: any node, one host key, and a leader that dies."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import shutil

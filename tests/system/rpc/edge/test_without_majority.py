@@ -1,7 +1,5 @@
 """Two of three nodes are lost, and the operator prefers old clones to none."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

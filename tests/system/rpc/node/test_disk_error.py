@@ -1,7 +1,5 @@
 """A node remembers an error of its disk, so that anything may restart the node."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

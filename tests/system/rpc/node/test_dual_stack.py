@@ -1,7 +1,5 @@
 """A node that listens at `[::]` is reached by IPv4 too, by every one of its listeners."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node as process 1 of a container: the kernel treats that one differently."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import signal

@@ -1,8 +1,6 @@
 """The processes of a node: one is killed and the other goes on; a second node on the same data
 directory changes nothing and says what to do."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

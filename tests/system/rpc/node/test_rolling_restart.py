@@ -3,8 +3,6 @@ balancer or to a node that is not restarting never fails, and one that failed at
 succeeds when repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

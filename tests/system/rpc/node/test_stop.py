@@ -1,7 +1,5 @@
 """A node that gets SIGTERM hands over its leaderships and finishes the pushes that have begun."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

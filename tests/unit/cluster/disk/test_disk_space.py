@@ -1,7 +1,5 @@
 """The reserve: what is begun, what is taken over, and that both come back; the spare room in it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

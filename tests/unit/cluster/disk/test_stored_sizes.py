@@ -1,7 +1,5 @@
 """What a node says of how much it stores."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

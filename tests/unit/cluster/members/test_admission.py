@@ -1,7 +1,5 @@
 """What a member asks of a node that wants to join, and what each refusal says."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 from pathlib import Path

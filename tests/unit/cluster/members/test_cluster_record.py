@@ -1,7 +1,5 @@
 """Nodes with new volumes never found a second cluster: a ConfigMap remembers the first."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

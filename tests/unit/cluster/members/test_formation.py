@@ -1,7 +1,5 @@
 """A cluster is formed exactly once, however its nodes race, and an emptied disk is noticed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

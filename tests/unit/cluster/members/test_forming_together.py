@@ -1,7 +1,5 @@
 """Nodes with one configuration form one cluster exactly once, however they race and die."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node with the founders' configuration and secret joins by itself, and never founds."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a leader does next for the members that the directory wants."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.members.formation import voter

@@ -1,7 +1,5 @@
 """A replica that was removed is on record for ever: it is not heard, and never taken in again."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import Future
 from typing import Any

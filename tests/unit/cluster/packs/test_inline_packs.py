@@ -1,8 +1,6 @@
 """Small packs in their log entries: applied like others, whole again after a power cut, and taken
 out where a member would not know them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Packs that a disk lost while the node runs: apply goes on without them, and they come back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,8 +1,6 @@
 """What a node does regularly, or for one fork, does not cost more among many repositories; and work
 in pages misses nothing. Costs are steps of SQLite and looks at the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import os

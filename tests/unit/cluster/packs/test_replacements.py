@@ -1,7 +1,5 @@
 """No replica believes a replacement pack: checked before it is acknowledged or logged."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

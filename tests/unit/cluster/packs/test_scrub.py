@@ -2,8 +2,6 @@
 other nodes are played by a folder of good copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import errno

@@ -1,7 +1,5 @@
 """What the sweep removes, and above all what it never does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

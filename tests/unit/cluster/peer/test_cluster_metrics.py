@@ -1,7 +1,5 @@
 """The core's metrics, as Prometheus reads them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from prometheus_client import CollectorRegistry, generate_latest

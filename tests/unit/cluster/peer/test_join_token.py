@@ -1,7 +1,5 @@
 """Join tokens: what is inside, what TLS lets them do, and what becomes of damaged ones."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import AsyncIterator
 from pathlib import Path

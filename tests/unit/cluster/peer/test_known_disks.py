@@ -1,7 +1,5 @@
 """Which callers are the disk that this node knows: what proves a copy, and what must not."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

@@ -2,8 +2,6 @@
 about who speaks. Nothing of it may stop a node or change what it holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

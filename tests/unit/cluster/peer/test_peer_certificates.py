@@ -1,7 +1,5 @@
 """Certificates of nodes: what is made can be used, and each mistake in a file is named."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 from pathlib import Path

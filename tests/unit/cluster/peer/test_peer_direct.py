@@ -1,7 +1,5 @@
 """Connections for frames alone: who gets one, and what happens where there can be none."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Arriving packs as files: any chunking, any crash."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

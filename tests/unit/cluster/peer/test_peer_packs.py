@@ -1,7 +1,5 @@
 """Packs between real nodes on loopback: staging, fetching, and everything that may go wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

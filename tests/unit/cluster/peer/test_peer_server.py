@@ -1,7 +1,5 @@
 """The peer port: only certificates of the cluster get in, one owner per port, clear refusals."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

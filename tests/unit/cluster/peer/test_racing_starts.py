@@ -1,7 +1,5 @@
 """Two starts of one replica that call at the same time: the earlier one does not speak."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which modes of a secret file a node takes: one rule for all of them, and for the doctor."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hosts with several addresses: a dial tries them all, a listener stands at them all."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

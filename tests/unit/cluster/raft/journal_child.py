@@ -3,8 +3,6 @@
 Run as: python journal_child.py DIRECTORY STEPS. Prints "acked LAST" for group 1 after each sync.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

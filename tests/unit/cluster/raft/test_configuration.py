@@ -1,7 +1,5 @@
 """The configuration in force: the newest in the log, gone again when the log is cut."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import voter
 

@@ -1,7 +1,5 @@
 """A voter that should not lead (its node is drained) is no candidate while another can win."""
 
-from __future__ import annotations
-
 from support.raft.raft_cluster import Cluster, Node, voter
 
 from quorepo.cluster.raft.interface import Outcome

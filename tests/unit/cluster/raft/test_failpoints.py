@@ -1,7 +1,5 @@
 """Failpoints do nothing until a test asks, and then exactly what it asked for."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

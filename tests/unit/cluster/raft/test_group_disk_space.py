@@ -1,8 +1,6 @@
 """A group whose disks are full: nothing is accepted that could not be stored, and it goes on when
 there is room again."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from support.raft.raft_cluster import Cluster, Node

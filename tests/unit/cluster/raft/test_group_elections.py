@@ -1,7 +1,5 @@
 """Who leads, how soon another does, and that a replica which must not lead never tries."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import Cluster, Node, voter
 

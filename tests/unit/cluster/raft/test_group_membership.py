@@ -1,7 +1,5 @@
 """Changing who the replicas are: learners first, one change at a time, taken back with the log."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import Cluster, Node, voter
 

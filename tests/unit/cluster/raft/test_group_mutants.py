@@ -4,8 +4,6 @@ A mutant replaces one safety rule by what a hurried author might write. `test_gr
 passing means little unless the same stories fail for every one of these.
 """
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Callable

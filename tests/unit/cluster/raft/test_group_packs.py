@@ -1,7 +1,5 @@
 """A replica that has an entry also has its packs (cluster/DESIGN.md, invariant 2)."""
 
-from __future__ import annotations
-
 from support.raft.raft_cluster import Cluster, Command, Node
 
 from quorepo.cluster.raft.interface import Outcome

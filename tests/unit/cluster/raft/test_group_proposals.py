@@ -1,7 +1,5 @@
 """What a proposer is told, and that it is always told something."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import ValidationError
 from support.raft.raft_cluster import Cluster, Node

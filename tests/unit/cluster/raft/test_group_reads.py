@@ -1,7 +1,5 @@
 """Linearizable reads: on any replica, never stale, however the leader is cut off."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import Cluster, Command, Node
 

@@ -1,7 +1,5 @@
 """The log: what is acknowledged stays, what contradicts goes, and a follower always catches up."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import Cluster, Node
 from support.raft.raft_config import raft_config

@@ -1,7 +1,5 @@
 """A machine that is reverted with its memory stops, and nothing else looks like a revert."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -3,8 +3,6 @@
 Every seed that once found a fault stays here for ever, with the fault it found.
 """
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_schedule import run_schedule
 

@@ -4,8 +4,6 @@ The simulator hardly ever meets a leader whose log reaches back in that short ti
 pinned here (simulation/mutations.py, NARROW).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """What a write and a read cost in messages, and that nobody who waits pays for what was saved."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The Raft thread: real threads, a real journal, real vote files; and what ends the process."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

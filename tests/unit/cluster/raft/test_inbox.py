@@ -1,7 +1,5 @@
 """How the Raft thread sleeps and is woken."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

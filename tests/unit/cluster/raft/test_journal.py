@@ -1,7 +1,5 @@
 """The journal's promises while nothing fails, and what it does at the first I/O error."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A kill or a failing disk at any durability edge loses nothing that was acknowledged."""
 
-from __future__ import annotations
-
 import re
 import signal
 import tempfile

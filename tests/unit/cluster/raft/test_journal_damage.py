@@ -1,7 +1,5 @@
 """Torn ends are cut, damage is refused, and nothing wrong is ever read."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

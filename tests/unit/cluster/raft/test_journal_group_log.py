@@ -1,7 +1,5 @@
 """GroupLog keeps entries, term and vote on disk, and protects committed entries."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Any sequence of operations, syncs, crashes and reopenings equals a dict of lists."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import tempfile

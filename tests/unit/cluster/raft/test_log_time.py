@@ -1,8 +1,6 @@
 """An entry's time is what a majority's clocks say, whoever leads: log time never goes back, and one
 clock that is far ahead would end every retention."""
 
-from __future__ import annotations
-
 import pytest
 from support.raft.raft_cluster import Cluster, Node, voter
 

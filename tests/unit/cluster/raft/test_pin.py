@@ -1,7 +1,5 @@
 """Only the pysyncobj that the overrides were written against runs."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import shutil

@@ -1,7 +1,5 @@
 """When the published status of a group is made anew."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Term and vote are durable before anybody hears of them; damage is never taken for no vote."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

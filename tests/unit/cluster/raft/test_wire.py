@@ -1,7 +1,5 @@
 """Messages: what is sent comes back the same, and nonsense stops at the door."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A false alarm ends, whatever the other tasks and members do meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

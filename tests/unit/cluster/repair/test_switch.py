@@ -1,7 +1,5 @@
 """The switch to a sound snapshot keeps every promise of the journal and the vote."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import shutil

@@ -1,7 +1,5 @@
 """Who is right when replicas differ, and when a replica may be repaired or stopped."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorepo.cluster.peer.clients import PeerAddress

@@ -1,8 +1,6 @@
 """A process for test_snapshot_staging.py: installs a snapshot, or starts again, and dies where it
 is told. Run as: python snapshot_child.py install|start DIRECTORY."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

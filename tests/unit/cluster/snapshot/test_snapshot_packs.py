@@ -1,7 +1,5 @@
 """The packs of a snapshot, between real peers: only missing ones travel, small ones in batches."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """What a replica does with a snapshot that it is offered and must not take."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A snapshot on its way in: resumed, verified, put into force once, and repaired after a kill."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

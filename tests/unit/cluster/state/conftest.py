@@ -1,7 +1,5 @@
 """A group's folders in a temporary directory, and a store that is closed at the end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a batch puts off does not show: any cut of a log into batches gives the same state."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections.abc import Sequence

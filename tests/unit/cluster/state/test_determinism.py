@@ -1,7 +1,5 @@
 """The same log gives the same state, byte for byte, however it is cut into batches."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Request ids: a repeat gets the first answer, whatever happened since, until the window ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The entry at which apply raises is found exactly, and nothing else is blamed on an entry."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import sqlite3

@@ -1,7 +1,5 @@
 """The entries of one batch share their syncs, and a fork's folder is whole or absent."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

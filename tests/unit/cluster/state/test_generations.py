@@ -1,7 +1,5 @@
 """CURRENT and the state files: creation, crashes on the way, foreign files, the next generation."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A join token lets one replica in, once, before its end; the machine says why not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A list of packs that is carried forward is the list that a fresh read gives."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A state gets its local indexes when it is opened, and lookups then skip unrelated rows."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Repositories as a whole, the directory, and how entries follow one another."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

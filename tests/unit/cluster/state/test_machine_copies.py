@@ -1,7 +1,5 @@
 """HEAD, settings, deletions taken back, forks and renames: examples, and the model with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

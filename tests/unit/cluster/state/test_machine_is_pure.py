@@ -1,7 +1,5 @@
 """Reads the machine's source: what every replica computes may depend on state and entry alone."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 
@@ -12,7 +10,6 @@ PACKAGE = quorepo.cluster.state.__name__
 # Apply, the digest of its result, and what it accepts.
 ROOTS = ("machine.apply", "machine.export", "levels")
 IMPORTS = {
-    "__future__",
     "collections",
     "contextlib",
     "dataclasses",
@@ -165,7 +162,7 @@ def test_pure_modules_elsewhere_import_only_re() -> None:
     for path in PURE_MODULES_ELSEWHERE:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             assert not isinstance(node, ast.Import) or [n.name for n in node.names] == ["re"]
-            assert not isinstance(node, ast.ImportFrom) or node.module == "__future__"
+            assert not isinstance(node, ast.ImportFrom)
 
 
 def test_schema_has_no_defaults_that_depend_on_the_clock() -> None:

@@ -1,7 +1,5 @@
 """The machine against a model of plain dicts (support/state/state_model.py), under Hypothesis."""
 
-from __future__ import annotations
-
 from hypothesis import HealthCheck, settings
 from support.state.state_model import AgainstModel
 

@@ -1,7 +1,5 @@
 """ReplacePacks and Prune: what they are refused for, what they leave, what files they move."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a push does: verdicts per ref, refusals as a whole, revisions, packs, HEAD."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

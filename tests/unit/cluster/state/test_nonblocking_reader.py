@@ -1,7 +1,5 @@
 """A look that never waits: it sees what a reader sees, and tells when nothing changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

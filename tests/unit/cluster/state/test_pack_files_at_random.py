@@ -1,7 +1,5 @@
 """Packs survive whatever order forks, deletions, merges, prunes, sweeps and crashes come in."""
 
-from __future__ import annotations
-
 import pytest
 from support.state.pack_files import run
 from support.state.state_log import REPOSITORY, Log, pack, replacement, transaction, update

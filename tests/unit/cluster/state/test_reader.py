@@ -1,7 +1,5 @@
 """Readers: pages, prefixes, one committed moment per call, also beside a busy writer."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

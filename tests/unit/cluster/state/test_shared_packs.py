@@ -4,8 +4,6 @@ One thread applies all groups: a search among 10,000 repositories for each file 
 every write and every linearizable read for seconds.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

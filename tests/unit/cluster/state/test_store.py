@@ -1,7 +1,5 @@
 """The store: one transaction per batch, files around it, failures that end the process, deaths."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Who has the newest tombstone decides what becomes of the repository and of its path."""
 
-from __future__ import annotations
-
 from support.state.state_log import REPOSITORY, Machine, result_of, transaction, update
 
 from quorepo.internal.v1 import log_pb2

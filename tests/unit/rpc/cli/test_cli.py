@@ -1,8 +1,6 @@
 """The command line against a stub of the gRPC API: output, exit codes, and what is said on
 failure."""
 
-from __future__ import annotations
-
 import json
 import socket
 import uuid

@@ -1,7 +1,5 @@
 """What commands print about faults that are costly to provoke, and about wrong options."""
 
-from __future__ import annotations
-
 import dataclasses
 from unittest.mock import MagicMock
 

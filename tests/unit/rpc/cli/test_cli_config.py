@@ -1,7 +1,5 @@
 """`quorepo config`, and the environment that overrides the file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`quorepo init`, `certificate` and `node token`: what they write, and what each mistake meets."""
 
-from __future__ import annotations
-
 import datetime
 import errno
 import json

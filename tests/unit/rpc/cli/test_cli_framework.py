@@ -1,7 +1,5 @@
 """What holds for every command: formats, help, contexts, endpoints, questions, completion."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """What `quorepo status` and `quorepo node wait` show of nodes as they are called in the field."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """`quorepo cluster debug-bundle`: what is in it, and that no secret is."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import json

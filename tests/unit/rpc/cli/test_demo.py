@@ -1,8 +1,6 @@
 """What of the demo needs no cluster: its folder, its refusals, its words, and how it fails to
 start."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import json

@@ -1,7 +1,5 @@
 """`quorepo doctor` on a stopped node, and each of its checks with what is wrong."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import fcntl

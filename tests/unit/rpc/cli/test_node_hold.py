@@ -1,7 +1,5 @@
 """`quorepo node hold` lets a node start only when the file is not there."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

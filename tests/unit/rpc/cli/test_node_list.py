@@ -1,7 +1,5 @@
 """`quorepo node list` calls a node older only if it knows that node's level."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`node shrink` blocks no upgrade that lowers nothing, and never gambles with the majority."""
 
-from __future__ import annotations
-
 import contextlib
 from unittest.mock import Mock
 

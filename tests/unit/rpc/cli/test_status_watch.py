@@ -1,7 +1,5 @@
 """`quorepo status -W` in a pipe, and as a real process on a pseudo terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

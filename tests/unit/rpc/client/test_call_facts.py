@@ -1,7 +1,5 @@
 """Every method and every `bytes` field of the API states its facts in its proto."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

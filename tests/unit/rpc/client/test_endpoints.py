@@ -1,7 +1,5 @@
 """Endpoints as people write them, and addresses where no API is."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import ipaddress

@@ -1,7 +1,5 @@
 """The reasons of errors: documented each with its code, and known to the client."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """A session's reads show at least what it has seen, whichever node is asked, also in pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

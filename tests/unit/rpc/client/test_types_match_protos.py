@@ -1,7 +1,5 @@
 """The client's data classes have the fields of their messages, and the words of their enums."""
 
-from __future__ import annotations
-
 import cProfile
 import dataclasses
 import pickle

@@ -1,7 +1,5 @@
 """The configuration file: what is accepted, and what each mistake is answered with."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

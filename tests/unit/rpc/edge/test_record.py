@@ -1,7 +1,5 @@
 """What the record of changes concludes, and that its line holds whatever clients call things."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

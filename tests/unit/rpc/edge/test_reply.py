@@ -1,7 +1,5 @@
 """Signs of life while an answer is being made."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Questions shared between requests: nobody is answered by a question older than itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

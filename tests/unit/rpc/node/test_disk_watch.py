@@ -1,7 +1,5 @@
 """Which errors a node notes, and that no stop and no hanging process keeps it from that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Finding the supervisor of a node, and never signalling anything else."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """How a node's process ends: exit codes, and the last line that says why."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

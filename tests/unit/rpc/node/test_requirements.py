@@ -1,7 +1,5 @@
 """What a node says of a machine where it can't work, before it writes anything there."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The private folder of a node, and what a killed one leaves behind."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """A renamed machine, lost TLS files and differing secrets each get a message with their cause."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

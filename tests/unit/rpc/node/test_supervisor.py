@@ -1,7 +1,5 @@
 """The supervisor against small fake children, real processes and real signals."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Regression: a replay after a power loss built a retired repository anew, without its packs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Packs written from bytes that a log has: whole under their names, wherever the file came from."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Repositories made by C git, with shapes that matter to serving."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The commit graph: derived, checked, thrown away at will, and right about skewed clocks."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

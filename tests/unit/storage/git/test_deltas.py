@@ -1,7 +1,5 @@
 """New deltas: any two contents round-trip through dulwich and git, and small changes stay small."""
 
-from __future__ import annotations
-
 import functools
 import random
 import zlib

@@ -1,7 +1,5 @@
 """Requests are read as git reads them, and what was not offered is refused in one line."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The form of entries: headers, distances, and deltas that lead from pack to pack."""
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

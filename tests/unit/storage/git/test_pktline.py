@@ -1,7 +1,5 @@
 """Framing survives any way of cutting a stream, and garbage is an error, not an accident."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Nothing passes that no visible tip reaches, whatever its type."""
 
-from __future__ import annotations
-
 import pytest
 from support.git import git
 from support.git_http import StoredRepository

@@ -1,7 +1,5 @@
 """Pushes of real git clients and of hand-made ones: commands in, report out."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tables of refs give what a look at every ref would give, however they came about."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from unittest import mock

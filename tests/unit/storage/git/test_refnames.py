@@ -1,7 +1,5 @@
 """`check_ref_name` says what `git check-ref-format` says."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

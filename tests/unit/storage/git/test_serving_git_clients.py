@@ -1,7 +1,5 @@
 """What real git clients get: the objects that C git gives, under every protocol version."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

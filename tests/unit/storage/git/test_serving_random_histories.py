@@ -4,8 +4,6 @@ The oracle is `git upload-pack --stateless-rpc` on the same repository, given th
 `test_any_fetch.py` covers haves, hidden refs and the ways in which packs are stored.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Fetches of a few objects, packed without a worker: right, or left to one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What an entry of a tree is by its mode: git's reading of the type bits."""
 
-from __future__ import annotations
-
 import pytest
 from support.repositories.packing import git_bytes, tree
 

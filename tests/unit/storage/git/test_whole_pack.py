@@ -1,7 +1,5 @@
 """Stored packs sent whole: when they are, and that nothing invisible is among them."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ancestry that is found as it is asked for, and what comes in between."""
 
-from __future__ import annotations
-
 import pytest
 from support.jobs import run_job
 from support.repositories.merging import three_commits

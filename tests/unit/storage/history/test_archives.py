@@ -1,7 +1,5 @@
 """Archives hold what those of `git archive` hold."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tarfile

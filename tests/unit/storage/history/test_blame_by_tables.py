@@ -1,7 +1,5 @@
 """Blame by the table of changes of a pack, and in parts: the answer is git's all the same."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from pathlib import Path

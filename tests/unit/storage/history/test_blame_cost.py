@@ -1,7 +1,5 @@
 """What a blame looks at: the versions of the file, and little for commits that leave it alone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Changed paths, renames, patches and blame: as C git tells them, on random histories."""
 
-from __future__ import annotations
-
 import random
 import re
 import tempfile

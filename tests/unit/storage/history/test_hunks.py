@@ -1,7 +1,5 @@
 """What is left out before libgit2 compares two texts changes nothing about what it finds."""
 
-from __future__ import annotations
-
 import random
 
 import pygit2

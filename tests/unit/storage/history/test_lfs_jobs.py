@@ -1,7 +1,5 @@
 """What new history means for Git LFS: its pointers, and the locked files that it changes."""
 
-from __future__ import annotations
-
 import pytest
 from support.lfs_pointers import oid, pointer
 from support.repositories.packing import PackStore

@@ -1,7 +1,5 @@
 """An expression finds the same whichever of the two libraries runs it: what Python's `re` finds."""
 
-from __future__ import annotations
-
 import re
 import warnings
 

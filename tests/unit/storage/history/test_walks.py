@@ -1,7 +1,5 @@
 """Walks, counts, ancestry: the same commits in the same order as C git's, on random histories."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Merging packs, pruning them, and the check that no replica skips."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

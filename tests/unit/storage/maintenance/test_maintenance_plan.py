@@ -1,7 +1,5 @@
 """Which packs are merged: few stay, an object is copied rarely, one run is bounded."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """What a prune drops, and the check of one that pushes have overtaken."""
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

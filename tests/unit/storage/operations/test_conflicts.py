@@ -1,7 +1,5 @@
 """Conflicts have git's paths and texts, and resolutions complete the merge or are refused."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from pathlib import Path

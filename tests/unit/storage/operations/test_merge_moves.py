@@ -4,8 +4,6 @@ Compared with git's own merges. Among equal files git itself may take the wrong 
 not find for certain is a conflict here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ What may differ stands in docs/merging.md and in `agrees`, and nowhere else. Man
 histories are equal, and moved.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections.abc import Callable, Iterator, Sequence

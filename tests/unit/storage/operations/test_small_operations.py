@@ -1,7 +1,5 @@
 """A commit or a tag made in memory is the one that a worker makes, and no less checked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Sets that share a list of packs: each has exactly its own objects, at a cost that stays flat."""
 
-from __future__ import annotations
-
 import gc
 import random
 from pathlib import Path

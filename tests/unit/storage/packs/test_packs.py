@@ -1,7 +1,5 @@
 """Reading packs: what git says about every object, from every kind of pack."""
 
-from __future__ import annotations
-
 import gc
 import io
 import itertools

@@ -1,7 +1,5 @@
 """What a thread that others wait for does not read."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Log lines: one line per event, and nothing in it that a terminal obeys."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The sampler gives CPU time to the code that used it."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The strict checks against git's own: `git index-pack --fsck-objects` must say the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Hostile packs: each ends in one clean refusal, and leaves nothing in quarantine."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Honest packs: what git sends is stored complete, indexed and named, and git accepts it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

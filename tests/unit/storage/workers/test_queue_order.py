@@ -1,7 +1,5 @@
 """After a burst, a queue carries its former load again, though clients time out and retry."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A worker that stays for the next job, and no longer."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

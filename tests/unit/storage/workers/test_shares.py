@@ -1,7 +1,5 @@
 """One caller with much work leaves places for others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

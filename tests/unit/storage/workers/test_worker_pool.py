@@ -1,7 +1,5 @@
 """Worker processes: what happens to one job happens to that job only."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Finds the grants, rules and locks that already name a new user or group."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from quorepo.cluster.state.lookups.access_changes import possible_removals

@@ -1,7 +1,5 @@
 """Validates the token issuer in a request, and fills in its defaults. Uses no network."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from quorepo.rpc.edge.access.key_sets import keys_of

@@ -1,7 +1,5 @@
 """GetPathUsage: adds up the repositories at or below a path that the caller may read."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection
 from functools import partial

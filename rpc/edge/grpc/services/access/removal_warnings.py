@@ -2,8 +2,6 @@
 and LFS locks that are left without anybody to manage them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shlex

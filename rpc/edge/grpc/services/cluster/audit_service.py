@@ -1,8 +1,6 @@
 """AuditService of quorepo.v1. The node that is asked reads the history and its own files, and
 passes the call on to the other nodes, which answer from their files alone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@ It never touches the store. It repeats the request to all cores until the leader
 fulfilled it, so a new leader gets the request too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

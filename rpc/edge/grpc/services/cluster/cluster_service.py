@@ -1,7 +1,5 @@
 """ClusterService of quorepo.v1: the status of the cluster, and changes of its members."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shlex

@@ -3,8 +3,6 @@ node that is asked passes a call on to the nodes that it concerns, which answer 
 alone.
 """
 
-from __future__ import annotations
-
 import grpc
 
 from quorepo.rpc.config.sections import NodeSection

@@ -6,8 +6,6 @@ a log entry removes the rows of those that are still unneeded when it is applied
 delete only the files that have no row afterwards (rules D2 and D4 of cluster/tier/DESIGN.md).
 """
 
-from __future__ import annotations
-
 import re
 import time
 from sqlite3 import Connection

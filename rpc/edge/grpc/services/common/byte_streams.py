@@ -3,8 +3,6 @@
 Owns the order of the messages and their bounds, in both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator

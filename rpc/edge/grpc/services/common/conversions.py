@@ -3,8 +3,6 @@
 What a client sent wrong is an InvalidArgument that names the field.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

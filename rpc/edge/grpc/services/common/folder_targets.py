@@ -5,8 +5,6 @@ rules of `archive/`. Programs may rely on the slash being ignored, so only a fol
 is refused. The answer depends only on what the caller can see, so it reveals no other folder.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.machine.lookups import access

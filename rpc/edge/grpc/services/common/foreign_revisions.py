@@ -2,8 +2,6 @@
 names in its field `foreign`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Batches the small messages of a stream, because a send costs more than their content."""
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 
 INLINE_BYTES_MAX = 64 * 1024  # content that goes into a message of a group; more goes in chunks

@@ -2,8 +2,6 @@
 encodes page tokens.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any

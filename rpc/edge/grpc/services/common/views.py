@@ -5,8 +5,6 @@ least as new as the page before, which its token names: a leader is asked only w
 behind that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from sqlite3 import Connection

@@ -3,8 +3,6 @@
 Owns their order and what is put together.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """BlobService of quorepo.v1: reads blobs by object id or path: whole, streamed or in batches."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator

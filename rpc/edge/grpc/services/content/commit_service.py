@@ -1,7 +1,5 @@
 """CommitService of quorepo.v1: reads commits, their trees and their history."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any

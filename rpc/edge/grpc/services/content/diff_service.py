@@ -1,7 +1,5 @@
 """DiffService of quorepo.v1: what changed between two commits."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import AsyncIterator

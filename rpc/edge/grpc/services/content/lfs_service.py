@@ -1,7 +1,5 @@
 """LfsService of quorepo.v1: a repository's files and locks of Git LFS."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 

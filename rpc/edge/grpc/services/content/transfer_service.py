@@ -4,8 +4,6 @@ It adapts a stream of messages to `Incoming` and `Reply`. Pushes and fetches the
 as over HTTP, with its limits, slots and outcomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """CallbackService of quorepo.v1: sets, removes and lists the callbacks of paths."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from quorepo.cluster.state.machine.lookups import access

@@ -6,8 +6,6 @@ from there. So a slow client costs a page of memory, and one that reads nothing 
 any node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

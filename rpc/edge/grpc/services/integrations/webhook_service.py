@@ -1,7 +1,5 @@
 """WebhookService of quorepo.v1: adds, removes and lists webhooks, and shows their deliveries."""
 
-from __future__ import annotations
-
 import hashlib
 from urllib.parse import urlsplit
 

@@ -4,8 +4,6 @@ contents.
 It checks the order of the messages, and enforces the limits of a stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence

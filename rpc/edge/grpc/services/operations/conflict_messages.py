@@ -1,7 +1,5 @@
 """Converts merge conflicts and resolutions between the API's messages and `storage/operations`."""
 
-from __future__ import annotations
-
 from quorepo.storage.errors import InvalidArgument, StaleReference
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.operations.conflicts import Resolution, Resolved

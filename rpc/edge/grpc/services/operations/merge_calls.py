@@ -1,7 +1,5 @@
 """The calls of OperationService that combine commits: merges, cherry-picks, reverts, rebases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from quorepo.rpc.config.sections import ApiSection

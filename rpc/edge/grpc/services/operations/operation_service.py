@@ -1,7 +1,5 @@
 """OperationService of quorepo.v1: the server makes commits, merges, branches and tags."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -2,8 +2,6 @@
 updating one ref.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

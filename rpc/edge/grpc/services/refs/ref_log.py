@@ -1,7 +1,5 @@
 """`ListRefLog`: pages of the changes of a repository's refs, the newest first."""
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups.timelines import timeline_of_entry, timeline_starts

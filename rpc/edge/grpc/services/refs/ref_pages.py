@@ -1,7 +1,5 @@
 """Sorts refs by name or by date and finds where the next page of a listing begins."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """`RestoreRefs`: finds the refs' earlier values in the history, and proposes one transaction."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -7,8 +7,6 @@ own effect. Many requests share one read index, one read of the disk and one tur
 socket, but each has its own request id, its own transaction and its own outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

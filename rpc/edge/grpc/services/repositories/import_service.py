@@ -3,8 +3,6 @@
 An operation is known to the node that runs it; the others pass requests about it on to that node.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from typing import Any, cast

@@ -4,8 +4,6 @@
 path after the repository is deleted.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """RepositoryService's calls that stream a repository's content as one file."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ A normal prune keeps them for a grace time, and the nodes keep the old packs for
 that. An erasure skips both. Its response lists what is lost, and who else may still have a copy.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.state.lookups.purges import former_tips

@@ -1,7 +1,5 @@
 """RepositoryService's call that verifies a repository's objects and LFS files."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorepo.rpc.config.sections import ApiSection

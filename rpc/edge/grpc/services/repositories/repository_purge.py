@@ -4,8 +4,6 @@ It finds the *tombstone* (the deleted repository's row), and proposes the purge.
 the forks, because they keep their copies of its objects.
 """
 
-from __future__ import annotations
-
 import math
 from sqlite3 import Connection
 

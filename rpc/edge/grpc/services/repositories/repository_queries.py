@@ -1,7 +1,5 @@
 """RepositoryService's calls that describe repositories from their state, without reading packs."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from quorepo.cluster.groups import GROUP_STORAGE

@@ -4,8 +4,6 @@ The handlers are in the other `repository_*` modules, by job: creation, queries,
 maintenance, fsck and downloads.
 """
 
-from __future__ import annotations
-
 from quorepo.rpc.common.methods import described
 from quorepo.v1 import repository_pb2, repository_pb2_grpc
 

@@ -1,7 +1,5 @@
 """RepositoryService's calls that change a repository's settings or its path."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from quorepo.cluster.groups import GROUP_STORAGE

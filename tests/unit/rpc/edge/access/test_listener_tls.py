@@ -1,7 +1,5 @@
 """TLS of what clients talk to: who is heard, which certificate is shown, and when a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ssl

@@ -1,7 +1,5 @@
 """The SSH keys of users; their tokens are in test_config.py."""
 
-from __future__ import annotations
-
 import hmac
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The short way between edge and core: what is no frame, no message, or too much for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,8 +1,6 @@
 """What is said of each picture of a cluster: the verdict, who is served, what the next failure
 costs, and what to do."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

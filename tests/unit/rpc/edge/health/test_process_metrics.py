@@ -1,7 +1,5 @@
 """What /metrics says of the processes of a node."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

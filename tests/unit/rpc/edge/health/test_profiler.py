@@ -1,7 +1,5 @@
 """A profile accounts for CPU time that has no samples."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Maintenance reads what changed, and all other repositories a few at a time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

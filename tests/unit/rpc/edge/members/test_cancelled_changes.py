@@ -1,7 +1,5 @@
 """What becomes of a change of the members that somebody takes back, and what is said of it."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from pathlib import Path

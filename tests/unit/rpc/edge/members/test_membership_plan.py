@@ -1,7 +1,5 @@
 """The arithmetic of a membership step, and what is refused: of pictures of a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorepo.internal.v1 import core_pb2

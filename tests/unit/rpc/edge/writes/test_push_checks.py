@@ -1,7 +1,5 @@
 """What is refused before the pack is read; checked against git's own rules where they are known."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Paths and repositories agree, whoever creates, renames, deletes and takes back meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

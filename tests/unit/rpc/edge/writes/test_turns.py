@@ -1,7 +1,5 @@
 """Writers of one branch stand in line: nobody is passed over, and nobody who left is waited for."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest
