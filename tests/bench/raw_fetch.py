@@ -8,7 +8,6 @@ import itertools
 import os
 import socket
 import ssl
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -179,38 +178,6 @@ def pack_in(data: bytes) -> bytes:
             pack += data[position + 5 : position + size]
         position += size
     return bytes(pack)
-
-
-def objects_sent(pack: bytes, folder: Path, source: Path, *, strict: bool) -> set[str]:
-    """The ids of the pack's own entries, after git has indexed and checked all of them.
-
-    What a thin pack was made against is taken from `source`; whether the client has it is for the
-    caller to say. `strict`: references must lead somewhere too.
-    """
-    subprocess.run(["git", "init", "-q", "--bare", "--object-format=sha1", str(folder)], check=True)
-    objects = source / ".git" / "objects" if (source / ".git").exists() else source / "objects"
-    (folder / "objects" / "info" / "alternates").write_text(f"{objects.resolve()}\n")
-    checks = "--strict" if strict else "--fsck-objects"
-    done = subprocess.run(
-        ["git", "--git-dir", str(folder), "index-pack", checks, "--stdin", "--fix-thin"],
-        input=pack, check=False, capture_output=True,
-    )  # fmt: skip
-    if done.returncode:
-        raise WrongAnswer(f"git index-pack {checks}: {done.stderr.decode()[-500:]}")
-    [index] = (folder / "objects" / "pack").glob("*.idx")
-    with index.open("rb") as file:
-        shown = subprocess.run(
-            ["git", "show-index", "--object-format=sha1"],
-            stdin=file,
-            check=True,
-            capture_output=True,
-            text=True,
-        )
-    entries = (line.split() for line in shown.stdout.splitlines())
-    sent = {entry[1] for entry in entries if int(entry[0]) < len(pack) - 20}
-    if len(sent) != int.from_bytes(pack[8:12], "big"):
-        raise WrongAnswer(f"{len(sent)} different objects in a pack that says otherwise")
-    return sent
 
 
 @dataclass
